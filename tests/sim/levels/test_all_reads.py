@@ -25,7 +25,8 @@ def cluster():
 
 def record_calls(cluster, name):
     """A list that collects the calls which reads at level ALL make to `name`."""
-    methods, calls = [], cluster.node(name)._calls
+    methods = []
+    calls = cluster.node(name)._calls
     receive = calls.on_message
 
     def record(peer, message):
@@ -40,7 +41,8 @@ def record_calls(cluster, name):
 def drop_entries_for(cluster, name, seconds):
     """For a while, `name` gets calls and their responses, but no entries."""
     engine = cluster.node(name).engine
-    receive, until = engine.peer_message, cluster.time.now + seconds
+    receive = engine.peer_message
+    until = cluster.time.now + seconds
 
     def drop_entries(peer, message, more):
         if not isinstance(message, Append) or cluster.time.now > until:
@@ -59,7 +61,8 @@ def start_reads(cluster, name, timeouts_s):
 
 def test_reads_that_arrive_together_share_a_call(cluster):
     methods = record_calls(cluster, "n2")
-    answers = cluster.run(start_reads(cluster, "n1", [2.0] * (peer_api.SURVEY_KEYS_MAX + 1)))
+
+    answers = cluster.run(start_reads(cluster, "n1", timeouts_s=[2.0] * (peer_api.SURVEY_KEYS_MAX + 1)))
     assert {answer.record.value for answer in answers} == {b"old"}
     assert methods == ["survey"] * 2
 
@@ -67,29 +70,34 @@ def test_reads_that_arrive_together_share_a_call(cluster):
 def test_read_does_not_join_a_survey_that_has_begun(cluster):
     leader, near, _ = leader_and_followers(cluster)
     cluster.network.extra_s[near, leader] = 0.1
-    start_reads(cluster, leader, [2.0])
+    start_reads(cluster, leader, timeouts_s=[2.0])
     cluster.run_for(0.03)
+
     write_one(cluster, near, b"k", b"new")
     assert value(cluster, leader, b"k", ALL) == b"new"
 
 
-@pytest.mark.parametrize(("mutant", "expected"), [(nullcontext, b"new"), (MUTANTS["all-at-read-index"], b"old")])
+@pytest.mark.parametrize(
+    ("mutant", "expected"), [(nullcontext, b"new"), (MUTANTS["all-at-read-index"], b"old")], ids=["correct", "mutant"]
+)
 def test_read_sees_a_handoff_that_follows_its_read_index(cluster, mutant, expected):
     leader, holder, reader = leader_and_followers(cluster)
     cluster.network.extra_s[holder, leader] = 0.05
     write_one(cluster, holder, b"k", b"new")
+
     with mutant():
-        reads = start_reads(cluster, reader, [2.0])
+        reads = start_reads(cluster, reader, timeouts_s=[2.0])
         cluster.run_for(0.03)
-        drop_entries_for(cluster, reader, 0.1)
+        drop_entries_for(cluster, reader, seconds=0.1)
         assert cluster.run(reads)[0].record.value == expected
 
 
-@pytest.mark.parametrize("new", [b"new", None])
+@pytest.mark.parametrize("new", [b"new", None], ids=["put", "delete"])
 def test_every_voter_has_the_value_that_a_read_has_returned(cluster, new):
     leader, near, far = leader_and_followers(cluster)
     cluster.network.extra_s[leader, far] = 0.1
     write(cluster, leader, b"k", new)
+
     assert value(cluster, near, b"k", ALL) == new
     assert values(cluster, b"k") == [new] * 3
 
@@ -97,7 +105,8 @@ def test_every_voter_has_the_value_that_a_read_has_returned(cluster, new):
 def test_each_read_of_a_survey_keeps_its_own_deadline(cluster):
     _, near, far = leader_and_followers(cluster)
     cluster.network.extra_s[far, near] = 0.3
-    short, long = cluster.run(start_reads(cluster, near, [0.1, 3.0]))
+
+    short, long = cluster.run(start_reads(cluster, near, timeouts_s=[0.1, 3.0]))
     assert (type(short), short.missing, long.record.value) == (MembersUnreachable, (far,), b"old")
 
 
@@ -105,14 +114,16 @@ def test_older_voter_gets_only_the_calls_that_it_knows(cluster, monkeypatch):
     monkeypatch.setattr(NodeContext, "is_older_peer", lambda _self, name, _calls: name == "n2")
     methods = record_calls(cluster, "n2")
     write_one(cluster, "n2", b"k", b"new")
+
     assert value(cluster, "n1", b"k", ALL) == b"new"
     assert methods == ["drain", "inspect"]
 
 
 def test_every_voter_has_a_key_of_another_type_after_it_was_read(cluster):
     _, near, far = leader_and_followers(cluster)
-    drop_entries_for(cluster, far, 0.1)
+    drop_entries_for(cluster, far, seconds=0.1)
     add = steps.SetAdd((b"set",), (b"member",))
     call(cluster, lambda node: node.write(commands.atomic_batch((), [add]), timeout_s=2.0))
+
     value(cluster, near, b"set", ALL)
     assert b"set" in cluster.node(far).machine.names(b"", None)

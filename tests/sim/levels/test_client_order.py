@@ -33,12 +33,14 @@ AT_ONCE_S = 0.15
     params=[SimCluster, pytest.param(SimClusterWithWorkers, marks=pytest.mark.long)], ids=["main", "workers"]
 )
 def site(request, monkeypatch):
-    async def delayed(*arguments):
+    """Three nodes that delay each batch of their hinted handoff by `site.delay_s`."""
+    send = Forwarder._send
+
+    async def send_late(*arguments):
         await asyncio.sleep(started.delay_s)
         return await send(*arguments)
 
-    send = Forwarder._send
-    monkeypatch.setattr(Forwarder, "_send", delayed)
+    monkeypatch.setattr(Forwarder, "_send", send_late)
     silence_logs()
     cluster = request.param(NODES, seed=1, segment_bytes=1 << 20)
     with deterministic(cluster):
@@ -107,7 +109,8 @@ async def batch_get(client, key, _value, level):
 
 
 async def get_range(client, key, _value, level):
-    return next((record.value for _, record in (await client.range(prefix=key, level=level)).records), None)
+    page = await client.range(prefix=key, level=level)
+    return next((record.value for _, record in page.records), None)
 
 
 async def list_keys(client, key, _value, level):
@@ -164,18 +167,21 @@ async def wrong_pairs(site, first_levels, routes):
     wrong = []
 
     async def run_pair(key, route, first, first_level, second, second_level, present):
+        first_node, second_node = route
+        same_node = first_node == second_node
         # At one node, the promise needs no stamps.
-        client, model = MovingClient(site.protocols, stamps=route[0] != route[1], sessions=False, timeout_s=30), {}
+        client = MovingClient(site.protocols, stamps=not same_node, sessions=False, timeout_s=30)
+        model = {}
         if present:
-            await put(client.at(route[0]), key, model.setdefault(key, b"0"), "all")
-        await first.send(client.at(route[0]), key, b"1", first_level)
+            await put(client.at(first_node), key, model.setdefault(key, b"0"), "all")
+
+        await first.send(client.at(first_node), key, b"1", first_level)
         first.model(model, key, b"1")
-        result, expected = (
-            await second.send(client.at(route[1]), key, b"2", second_level),
-            second.model(model, key, b"2"),
-        )
-        differs = is_promised(first_level, second, second_level, route[0] == route[1]) and result != expected
-        if differs or await get(client.at(route[0]), key, None, "quorum") != model.get(key):
+        result = await second.send(client.at(second_node), key, b"2", second_level)
+        expected = second.model(model, key, b"2")
+
+        differs = is_promised(first_level, second, second_level, same_node) and result != expected
+        if differs or await get(client.at(first_node), key, None, "quorum") != model.get(key):
             wrong.append((route, first.send.__name__, first_level, second.send.__name__, second_level, present))
 
     for group, (route, present) in enumerate(product(routes, (False, True))):
@@ -185,7 +191,8 @@ async def wrong_pairs(site, first_levels, routes):
 
 
 def test_pairs_that_begin_with_a_delayed_write_at_level_one(site):
-    assert site.run(wrong_pairs(site, ["one"], product([site.holder], [site.holder, site.other]))) == []
+    routes = [(site.holder, site.holder), (site.holder, site.other)]
+    assert site.run(wrong_pairs(site, first_levels=["one"], routes=routes)) == []
 
 
 @pytest.mark.long
@@ -199,9 +206,10 @@ def test_all_pairs(site, delay_s):
 @pytest.mark.long
 def test_pairs_find_every_kind_of_request_that_overtakes(site):
     with MUTANTS["quorum-overtakes"]():
-        wrong = site.run(wrong_pairs(site, ["one"], [(site.holder, site.holder)]))
-    found = {second for *_, second, level, _ in wrong if level == "quorum"}
-    assert found == {kind.send.__name__ for kind in WRITES + READS} - {"put", "batch_put"}  # stamps order those
+        wrong = site.run(wrong_pairs(site, first_levels=["one"], routes=[(site.holder, site.holder)]))
+
+    overtaking = {second for *_, second, level, _ in wrong if level == "quorum"}
+    assert overtaking == {kind.send.__name__ for kind in WRITES + READS} - {"put", "batch_put"}  # stamps order those
 
 
 # -- Redis and etcd: a request has the same result after a write at level one as after one at quorum
@@ -228,6 +236,7 @@ def test_script_does_not_wait_for_later_pending_writes_of_other_keys(site):
     site.delay_s = 0.5
     site.put_at_one("k")
     site.put_at_one("other")  # in a later batch
+
     connection = site.run(site.protocols.connect(site.holder))
     assert site.seconds(connection.call("EVAL", "return redis.call('GET', 'k')", 0)) < 1.5 * site.delay_s
 
@@ -237,6 +246,7 @@ def test_script_sees_a_key_that_it_finds_through_another_pending_write(site):
     site.delay_s = 0.2
     site.put_at_one("pointer")
     site.put_at_one("1")  # in a later batch
+
     connection = site.run(site.protocols.connect(site.holder))
     assert site.run(connection.call("EVAL", "return redis.call('GET', redis.call('GET', 'pointer') or 'x')", 0)) == b"1"
 
@@ -262,6 +272,7 @@ def test_request_follows_pending_writes_on_several_nodes(site):
     site.put_at_one("slow")
     site.delay_s = 0
     site.put_at_one("fast", site.other)
+
     assert site.get(site.leader, "slow", level="one") is None
     assert site.get(site.leader, "slow") == "1"
 
@@ -269,6 +280,7 @@ def test_request_follows_pending_writes_on_several_nodes(site):
 @pytest.mark.parametrize("where", ["holder", "other"])
 def test_write_at_quorum_follows_its_clients_pending_writes_of_other_keys(site, where):
     site.put_at_one("part")
+
     client = site.client.at(getattr(site, where))
     done = site.run(client.put("done", "1"))
     assert site.run(client.get("part")).mod_revision < done.revision
@@ -277,6 +289,7 @@ def test_write_at_quorum_follows_its_clients_pending_writes_of_other_keys(site, 
 def test_client_stops_sending_the_stamp_of_an_applied_write(site):
     site.put_at_one()
     assert site.get(site.holder) == site.get(site.holder) == "1"
+
     headers = site.client.last_request.headers
     assert "KV-Pending" not in headers
     assert headers["KV-Stamp"].endswith(".0")
@@ -284,6 +297,7 @@ def test_client_stops_sending_the_stamp_of_an_applied_write(site):
 
 def test_pending_write_does_not_hide_a_later_one(site):
     site.put_at_one()
+
     client = site.client.at(site.holder)
     revision = site.run(client.put("k", "2")).revision
     assert site.run(client.get("k", level="one", min_revision=revision)).value == b"2"
@@ -293,7 +307,9 @@ def test_pending_write_does_not_hide_a_later_one(site):
 def test_parts_of_a_batch_keep_their_order_while_one_of_them_waits(site, monkeypatch):
     monkeypatch.setattr(limits, "BATCH_PART_OPS_MAX", 2)
     site.put_at_one()
-    site.run(site.client.at(site.holder).batch([batches.Put(*each) for each in ("k2", "x1", "x2")]))
+
+    puts = [batches.Put("k", "2"), batches.Put("x", "1"), batches.Put("x", "2")]
+    site.run(site.client.at(site.holder).batch(puts))
     assert site.get(site.holder, "x") == "2"
 
 
@@ -311,7 +327,7 @@ def test_backup_and_new_watch_begin_after_pending_writes(site, kind):
 
 
 def test_lease_no_longer_holds_a_key_that_was_overwritten_at_level_one(site):
-    lease = site.run(site.cluster.call(site.leader, lambda node: new_lease(node, 60_000, timeout_s=2)))
+    lease = site.run(site.cluster.call(site.leader, lambda node: new_lease(node, ttl_ms=60_000, timeout_s=2)))
     client = site.client.at(site.holder)
 
     def request_after_overwrite(method):
@@ -322,6 +338,7 @@ def test_lease_no_longer_holds_a_key_that_was_overwritten_at_level_one(site):
         return reply.body
 
     assert b"attached" not in request_after_overwrite("GET")
+
     request_after_overwrite("DELETE")
     assert site.run(client.get("attached")).version == 4
 
@@ -329,9 +346,11 @@ def test_lease_no_longer_holds_a_key_that_was_overwritten_at_level_one(site):
 def test_order_holds_after_the_holder_has_restarted(site):
     site.put_at_one("before")
     assert site.get(site.other, "before") == "1"
+
     site.cluster.kill(site.holder)
     site.cluster.start(site.holder)
     site.cluster.run_for(2.0)
+
     site.put_at_one()
     assert site.get(site.other) == "1"
 
@@ -340,6 +359,7 @@ def test_order_holds_after_the_holder_has_restarted(site):
 def test_order_holds_across_an_election(site, fault):
     site.put_at_one()
     site.cluster.loop.call_later(0.2, fault, site.cluster, site.leader)
+
     assert site.get(site.other) == "1"
 
 
@@ -347,6 +367,7 @@ def test_order_holds_while_a_slow_holder_works_off_its_backlog(site, monkeypatch
     monkeypatch.setattr(limits, "HINTS_BATCH_BYTES_MAX", 1)
     monkeypatch.setattr(site.cluster.node(site.holder)._barrier, "_catch_up", lambda _at: asyncio.sleep(2.0))
     site.delay_s = 0.2
+
     site.run(site.client.at(site.holder).batch([batches.Put(key, "1", "one") for key in "abcdefghijk"]))
     assert site.get(site.other) == "1"
 
@@ -363,12 +384,15 @@ def slow_link(site, delay_s):
 @pytest.mark.parametrize("where", ["leader", "other"])
 def test_delete_follows_a_put_behind_a_slow_link(site, where):
     site.delay_s = 0
-    slow_link(site, 0.45)
+    slow_link(site, delay_s=0.45)
+
     site.put_at_one("earlier")
     site.cluster.run_for(0.5)
+
     site.delay_s = 1.0
     site.put_at_one()
-    site.run(site.client.at(getattr(site, where)).delete("k"))
+
+    site.run(site.client.at(getattr(site, where)).delete("k"))  # raises NotFound if it overtakes the put
 
 
 def hide_commits(node):
@@ -383,16 +407,18 @@ def hide_commits(node):
     node.engine.peer_message = receive_without_commit
 
 
-@pytest.mark.parametrize("has_older_leader", [False, True])
+@pytest.mark.parametrize("has_older_leader", [False, True], ids=["current leader", "older leader"])
 def test_holder_that_cannot_apply_the_log_keeps_handing_off(site, monkeypatch, has_older_leader):
     if has_older_leader:
         monkeypatch.setattr("kvstore.node.hinted.handoff.HANDOFF_CALLS", CALLS + 1)
     site.delay_s = 0
     holder = site.cluster.node(site.holder)
     hide_commits(holder)
+
     for key in "abc":
         site.put_at_one(key)
         assert site.seconds(site.client.at(site.leader).delete(key)) < AT_ONCE_S
+
     assert (holder.hints_pending, holder.forwarder.batches_total) == (3, 3)
 
 
@@ -410,6 +436,7 @@ def test_holder_that_restarts_while_it_lags_keeps_handing_off(site):
         restart_without_commits(site)
         site.put_at_one(key)
         assert site.seconds(site.client.at(site.leader).delete(key)) < AT_ONCE_S
+
     assert site.cluster.node(site.holder).hints_pending == 4
 
 
@@ -423,17 +450,20 @@ def test_restarted_holder_keeps_handing_off_although_responses_are_late(site):
     hide_commits(site.cluster.node(site.holder))
     site.put_at_one("earlier")
     restart_without_commits(site)
+
     leader = site.cluster.node(site.leader)
     leader._calls.serve(peer_api.HANDOFF, respond_late)
+
     for key in "abc":
         site.put_at_one(key)
-        site.run(site.client.at(site.leader).delete(key, timeout_s=20))
+        site.run(site.client.at(site.leader).delete(key, timeout_s=20))  # raises NotFound if it overtakes the put
 
 
 def test_holder_that_neither_confirms_nor_hands_off_is_abandoned(site):
     site.delay_s = 60
-    slow_link(site, 0.45)
+    slow_link(site, delay_s=0.45)
     site.put_at_one()
+
     waited_s = site.seconds(site.client.at(site.other).get("k", timeout_s=20))
     assert UNCONFIRMED_S_MAX < waited_s < UNCONFIRMED_S_MAX + 2
 
@@ -444,12 +474,20 @@ def test_holder_that_neither_confirms_nor_hands_off_is_abandoned(site):
 def test_backlog_delays_neither_other_clients_keys_nor_level_one(site):
     client = site.client.at(site.holder)
     site.run(client.batch([batches.Put(f"backlog/{number}", "1", "one") for number in range(500)]))
+
     start = site.cluster.loop.create_task
     waiting = [start(client.range(prefix="backlog/")), start(client.put("backlog/7", "2"))]
-    second = MovingClient(site.protocols).at(site.holder)
-    others = [second.put("x", "1"), second.get("x"), second.range(prefix="x"), client.get("backlog/1", level="one")]
-    assert site.seconds(asyncio.gather(*map(start, others))) < AT_ONCE_S
+
+    other_client = MovingClient(site.protocols).at(site.holder)
+    undelayed = [
+        other_client.put("x", "1"),
+        other_client.get("x"),
+        other_client.range(prefix="x"),
+        client.get("backlog/1", level="one"),
+    ]
+    assert site.seconds(asyncio.gather(*map(start, undelayed))) < AT_ONCE_S
     assert site.seconds(site.client.at(site.other).put("backlog/1", "2", level="one")) < AT_ONCE_S
+
     assert site.run(asyncio.gather(*waiting))[0].count == 500
 
 
@@ -458,11 +496,12 @@ def cut_from_leader(cluster, name):
         cluster.network.block(*link)
 
 
-@pytest.mark.parametrize("timeout_s", long_except([0.5, 5.0], [0.5]))
+@pytest.mark.parametrize("timeout_s", long_except([0.5, 5.0], default=[0.5]))
 @pytest.mark.parametrize("fault", [SimCluster.kill, SimCluster.pause, isolate, cut_from_leader])
 def test_unreachable_holder_delays_its_client_once_and_for_less_than_a_second(site, fault, timeout_s):
     site.put_at_one()
     fault(site.cluster, site.holder)
+
     assert site.seconds(site.client.at(site.other).get("k", timeout_s=timeout_s)) < 1.0
     assert site.seconds(site.client.at(site.leader).put("k", "2")) < AT_ONCE_S
 
@@ -471,6 +510,7 @@ def test_unreachable_holder_delays_its_client_once_and_for_less_than_a_second(si
 def test_briefly_isolated_node_does_not_blame_the_holder(site, isolated_s):
     site.delay_s = 3.0
     site.put_at_one()
+
     isolate(site.cluster, site.other)
     site.cluster.loop.call_later(isolated_s, site.cluster.network.heal_all)
     assert site.get(site.other) == "1"
@@ -478,6 +518,7 @@ def test_briefly_isolated_node_does_not_blame_the_holder(site, isolated_s):
 
 def test_order_holds_while_a_connection_to_the_holder_is_reopened(site):
     site.put_at_one()
+
     site.cluster.loop.call_later(0.15, site.cluster.network.block_dialing, site.other, site.holder)
     site.cluster.loop.call_later(0.35, site.cluster.network.heal_all)
     assert site.get(site.other) == "1"
@@ -488,6 +529,7 @@ def test_deadline_during_a_call_to_the_holder_does_not_end_the_order(site, monke
     site.delay_s = 3.0
     monkeypatch.setattr(site.cluster.node(site.holder)._barrier, "_catch_up", lambda _at: asyncio.sleep(0.35))
     site.put_at_one()
+
     with pytest.raises(DeadlineExceeded):
         site.get(site.other, timeout_s=timeout_s)
     assert site.get(site.other) == "1"
@@ -497,9 +539,11 @@ def test_deadline_during_a_call_to_the_holder_does_not_end_the_order(site, monke
 def test_forged_stamp_delays_only_its_sender_and_only_once(site, header):
     site.delay_s = 3.0
     site.put_at_one()
+
     for name, bound_s in product([*NODES, "n9"], [1.0, AT_ONCE_S]):
         forged = {header: f"1.0.{name}.{10**17}"}
         assert site.seconds(site.protocols.http(site.other, "GET", "/v1/kv/k", forged)) < bound_s
+
     assert site.get(site.other) == "1"
 
 
@@ -515,6 +559,7 @@ def test_full_disks_do_not_block_the_delete_that_frees_room(site, monkeypatch):
     monkeypatch.setattr(Forwarder, "_propose", refuse)
     site.delay_s = 0
     site.put_at_one()
+
     for name in (site.holder, site.other):
         assert site.seconds(site.client.at(name).delete_range(prefix="k")) < 1.0
 
@@ -525,10 +570,12 @@ def test_full_disks_do_not_block_the_delete_that_frees_room(site, monkeypatch):
 def test_write_that_times_out_while_it_waits_is_never_applied(site):
     site.delay_s = 3.0
     site.put_at_one()
+
     for name in (site.holder, site.other):
         with pytest.raises(Overloaded, match="earlier write at level one") as raised:
             site.run(site.client.at(name).delete("k", timeout_s=0.8))
         assert raised.value.outcome == "not_applied"
+
     assert site.get(site.holder) == "1"
     assert site.cluster.node(site.holder).writes_pending == (0, 0)
 
@@ -537,6 +584,7 @@ def test_node_without_a_majority_refuses_before_the_deadline(site):
     isolate(site.cluster, site.holder)
     site.cluster.run_for(3.0)
     site.put_at_one()
+
     with pytest.raises(NoQuorum) as raised:
         write(site.cluster, site.holder, b"k", None)
     assert raised.value.outcome == "not_applied"

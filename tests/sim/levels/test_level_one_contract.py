@@ -61,7 +61,9 @@ class Case:
     """One operation, after a write of `new` (None: a delete) to a key in one of the EARLIER_STATES."""
 
     def __init__(self, protocols, number, operation, earlier, new):
-        self.operation, self.earlier, self.new = operation, earlier, new
+        self.operation = operation
+        self.earlier = earlier
+        self.new = new
         self.targets = [Target(protocols, protocols.cluster.leader(), f"case{number}.{twin}") for twin in range(3)]
         self.tested, self.write_first, self.write_last = self.targets
         self.replies = [None] * 3
@@ -97,19 +99,22 @@ class Case:
         return string(self.before) != string(self.after) or has_collection(self.before) < has_collection(self.after)
 
     async def violation(self):
+        # 202 acknowledges a write at ONE, and 409 refuses a key of another type.
         if self.status != 202 or self.status_at_quorum == 409:
             return None if self.status == self.status_at_quorum else "not refused as at QUORUM"
-        finals = [await contents(target) for target in self.targets]
+
+        final_contents = [await contents(target) for target in self.targets]
         if self._has_written_the_value():
-            return None if finals[0] == self.after else "undone"
-        if string(finals[0]) != self.new:
+            return None if final_contents[0] == self.after else "undone"
+        if string(final_contents[0]) != self.new:
             return "lost"
-        tested, *serial = zip(self.replies, finals, strict=True)
-        return None if tested in serial else "in neither serial order"
+
+        tested, *serial_orders = zip(self.replies, final_contents, strict=True)
+        return None if tested in serial_orders else "in neither serial order"
 
 
 async def contents(target):
-    """{(K or T, type): (value, whether it has a time to live)}"""
+    """Map the name (K or T) and the type of each key to its value, and to whether it has a time to live."""
     parts = (await target.json("GET", f"/v1/dump?prefix={quote(target.prefix)}"))["parts"]
     return {
         (part["key"][-1], part["type"]): (part["value"], bool(part.get("ttl_ms") or part.get("lease")))
@@ -148,14 +153,18 @@ def violations(protocols, operations, earlier_states, new_values=(NEW, None)):
 
     for_all(Case.prepare)
     cluster.run_for(0.5)
+
     isolate(cluster, holder)
     for_all(lambda case: case.write_at_one(holder))
     cluster.run_for(1.0)  # more than the clocks differ
+
     for name in ON_ALL_KEYS.keys() & operations:
         cluster.run(ON_ALL_KEYS[name](cases[0].tested))
     for_all(Case.operate)
+
     heal(cluster)
     assert cluster.node(holder).hints_pending == 0
+
     for case in cases:
         if case.operation in ("expiry", "expiry of the lease", "eviction", "FLUSHDB") and case.earlier == "ttl":
             assert not case.after, f"{case.operation} has removed nothing"
@@ -174,16 +183,17 @@ def test_every_redis_command_that_writes_has_a_row():
 
 
 def test_every_kind_of_operation_has_a_row_and_keeps_the_contract(protocols):
-    assert violations(protocols, ON_ONE_KEY, ["lease"], [NEW]) == {}
+    assert violations(protocols, ON_ONE_KEY, earlier_states=["lease"], new_values=[NEW]) == {}
+
     kinds = {*get_args(commands.PlainOp), *get_args(steps.Step)}
     assert kinds - kinds_in_the_log(protocols.cluster) - WITHOUT_A_ROW == set(), "add a row to ON_ONE_KEY"
 
 
 def test_delete_that_finds_nothing_supersedes_a_pending_put(protocols):
-    assert violations(protocols, DELETE_UNCONDITIONALLY, ["absent"], [NEW]) == {}
+    assert violations(protocols, DELETE_UNCONDITIONALLY, earlier_states=["absent"], new_values=[NEW]) == {}
 
 
-@pytest.mark.parametrize("template", ["{}", "MULTI; {}; EXEC"])
+@pytest.mark.parametrize("template", ["{}", "MULTI; {}; EXEC"], ids=["plain", "in MULTI"])
 @pytest.mark.parametrize(
     ("database", "command", "left"),
     [
@@ -191,6 +201,7 @@ def test_delete_that_finds_nothing_supersedes_a_pending_put(protocols):
         (1, "FLUSHDB", {b"a", b"z", b"__db10__:k"}),
         (1, "FLUSHALL", set()),
     ],
+    ids=["FLUSHDB of 0", "FLUSHDB of 1", "FLUSHALL"],
 )
 def test_flush_supersedes_pending_puts_except_of_keys_that_it_spares(protocols, template, database, command, left):
     cluster = protocols.cluster
@@ -209,13 +220,13 @@ def test_flush_supersedes_pending_puts_except_of_keys_that_it_spares(protocols, 
 @pytest.mark.long
 @pytest.mark.parametrize("earlier", EARLIER_STATES)
 def test_operations_on_one_key(protocols, earlier):
-    assert violations(protocols, ON_ONE_KEY, [earlier]) == {}
+    assert violations(protocols, ON_ONE_KEY, earlier_states=[earlier]) == {}
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("operation", ON_ALL_KEYS)
 def test_operations_on_all_keys(protocols, operation):
-    assert violations(protocols, [operation], EARLIER_STATES) == {}
+    assert violations(protocols, [operation], earlier_states=EARLIER_STATES) == {}
 
 
 @pytest.mark.long
@@ -229,15 +240,19 @@ def test_operations_on_all_keys(protocols, operation):
 )
 def test_broken_contract_is_found(protocols, mutant, operation, violation):
     with MUTANTS[mutant]():
-        assert violations(protocols, [operation], ["ttl"], [NEW]) == {(operation, "ttl", NEW): violation}
+        assert violations(protocols, [operation], earlier_states=["ttl"], new_values=[NEW]) == {
+            (operation, "ttl", NEW): violation
+        }
 
 
 def test_put_over_a_collection_is_refused_unless_it_is_a_retry(cluster):
-    write_one(cluster, "n1", b"k", b"v", b"first")
+    write_one(cluster, "n1", b"k", b"v", idempotency_token=b"first")
     to_set = commands.atomic_batch((), [steps.Delete((b"k",)), steps.SetAdd((b"k",), (b"a",))])
     cluster.run(cluster.call("n1", lambda node: node.write(to_set, level=ALL, timeout_s=2)))
+
     for idempotency_key in (None, b"second"):
         with pytest.raises(WrongType):
-            write_one(cluster, "n1", b"k", b"v", idempotency_key)
-    write_one(cluster, "n1", b"k", b"v", b"first")
+            write_one(cluster, "n1", b"k", b"v", idempotency_token=idempotency_key)
+
+    write_one(cluster, "n1", b"k", b"v", idempotency_token=b"first")
     assert value(cluster, "n1", b"k", ONE) is None

@@ -12,6 +12,7 @@ from kvstore.model.results import Receipt
 from kvstore.node.base.alarms import CLOCK_DRIFT, DIVERGENCE
 from kvstore.state.base.records import metadata, record_of
 from kvstore.testing import SimCluster
+from kvstore.testing.disk import LOST
 from kvstore.transport.messages import SnapshotChunk
 from tests.support.store.sim_levels import (
     ALL,
@@ -37,11 +38,12 @@ from tests.support.store.sim_levels import (
 # -- ONE against the rest
 
 
-@pytest.mark.parametrize("away_leads", [False, True])
+@pytest.mark.parametrize("away_leads", [False, True], ids=["at a follower", "at the leader"])
 def test_late_level_one_write_is_superseded_as_its_receipt_shows(cluster, away_leads) -> None:
     leader, near, _ = leader_and_followers(cluster)
     away = leader if away_leads else near
     write(cluster, leader, b"color", b"green", ALL)
+
     isolate(cluster, away)
     late = write_one(cluster, away, b"color", b"red")
     assert value(cluster, away, b"color", ONE) == b"red", "its own node shows it meanwhile"
@@ -49,12 +51,15 @@ def test_late_level_one_write_is_superseded_as_its_receipt_shows(cluster, away_l
     for name in others(away):
         with pytest.raises(MembersUnreachable):
             receipt(cluster, name, late)  # an unreachable node's write is not reported as lost
+
     cluster.run_for(3.0)
     blue = write(cluster, others(away)[0], b"color", b"blue")
+
     heal(cluster)
     assert values(cluster, b"color") == [b"blue"] * 3
     assert read(cluster, away, b"color").record.mod_revision == blue.revision
-    assert [receipt(cluster, name, late) for name in NODES] == [Receipt(late, ONE, "superseded", None, None)] * 3
+    superseded = Receipt(late, ONE, "superseded", revision=None, reason=None)
+    assert [receipt(cluster, name, late) for name in NODES] == [superseded] * 3
     assert cluster.converged()
 
 
@@ -63,8 +68,10 @@ def test_later_level_one_write_wins_over_an_unseen_write(cluster) -> None:
     isolate(cluster, away)
     write(cluster, leader, b"color", b"blue")
     cluster.run_for(3.0)
+
     red = write_one(cluster, away, b"color", b"red")
     heal(cluster)
+
     assert values(cluster, b"color") == [b"red"] * 3
     assert states(cluster, red) == ["committed"] * 3
 
@@ -72,10 +79,12 @@ def test_later_level_one_write_wins_over_an_unseen_write(cluster) -> None:
 def test_key_deleted_across_a_partition_is_not_resurrected(cluster) -> None:
     leader, away, _ = leader_and_followers(cluster)
     write(cluster, leader, b"color", b"green", ALL)
+
     isolate(cluster, away)
     late = write_one(cluster, away, b"color", b"red")
     cluster.run_for(3.0)
     deleted = write(cluster, leader, b"color", None)
+
     heal(cluster)
     assert values(cluster, b"color", QUORUM) == [None] * 3
     assert values(cluster, b"color", ONE) == [None] * 3
@@ -86,33 +95,39 @@ def test_key_deleted_across_a_partition_is_not_resurrected(cluster) -> None:
 def test_late_level_one_delete_does_not_remove_a_newer_write(cluster) -> None:
     leader, away, _ = leader_and_followers(cluster)
     write(cluster, leader, b"color", b"green", ALL)
+
     isolate(cluster, away)
     late = write_one(cluster, away, b"color", None)
     absent = write_one(cluster, away, b"never there", None)
     assert value(cluster, away, b"color", ONE) is None
+
     cluster.run_for(3.0)
     write(cluster, leader, b"color", b"blue")
+
     heal(cluster)
     assert values(cluster, b"color") == [b"blue"] * 3
     assert states(cluster, late) == ["superseded"] * 3
     assert states(cluster, absent) == ["committed"] * 3, "it left a tombstone"
 
 
-@pytest.mark.parametrize("power_goes", [False, True])
+@pytest.mark.parametrize("power_goes", [False, True], ids=["stays up", "loses power"])
 def test_level_one_write_on_sole_survivor_commits_when_others_return(cluster, power_goes) -> None:
     leader, alone, far = leader_and_followers(cluster)
     cluster.power_off(leader)
     cluster.kill(far)
     cluster.run_for(3.0)
+
     receipts = [write_one(cluster, alone, b"k%d" % number, b"v%d" % number) for number in range(5)]
     with pytest.raises(KvError) as refused:
         write(cluster, alone, b"k", b"v")
     assert (refused.value.status, refused.value.outcome) == (503, "not_applied")
+
     if power_goes:
-        cluster.power_off(alone, lambda _states: 0)
+        cluster.power_off(alone, LOST)
         cluster.start(alone)
         cluster.run_for(0.5)
     assert [receipt(cluster, alone, each).state for each in receipts] == ["pending"] * 5
+
     cluster.start_all()
     cluster.run_for(3.0)
     assert [states(cluster, each) for each in receipts] == [["committed"] * 3] * 5
@@ -134,12 +149,14 @@ def stale_reads_after_all_write(cluster: SimCluster, rounds: int = 20) -> list[t
     leader, near, far = leader_and_followers(cluster)
     for name in (near, far):
         cluster.processes[name].clock.jump_ms += 400
+
     for number in range(rounds):
-        key, last = b"k%d" % number, b"all %d" % number
+        key = b"k%d" % number
+        expected = b"all %d" % number
         for name in (near, far):
             write_one(cluster, name, key, b"one %d" % number)
-        write(cluster, (leader, near, far)[number % 3], key, last, ALL)
-        mismatches += [(shown, last) for shown in values(cluster, key) if shown != last]
+        write(cluster, (leader, near, far)[number % 3], key, expected, ALL)
+        mismatches += [(shown, expected) for shown in values(cluster, key) if shown != expected]
     return mismatches
 
 
@@ -156,7 +173,9 @@ def all_reads_missing_one_write(cluster: SimCluster) -> list[int]:
     """The rounds in which a read at level ALL missed a write at level ONE that another node had acknowledged."""
     missed = []
     for number in range(24):
-        writer, reader = NODES[number % 3], NODES[(number + 1 + number // 3 % 2) % 3]
+        writer = NODES[number % 3]
+        distance = 1 + number // 3 % 2  # so that each writer meets both readers
+        reader = NODES[(number + distance) % 3]
         write_one(cluster, writer, b"k", b"%d" % number)
         if value(cluster, reader, b"k", ALL) != b"%d" % number:
             missed.append(number)
@@ -176,13 +195,16 @@ def test_level_all_is_refused_while_a_voter_is_unreachable(cluster) -> None:
     leader, near, away = leader_and_followers(cluster)
     isolate(cluster, away)
     cluster.run_for(2.0)
+
     for name in (leader, near):
         with pytest.raises(MembersUnreachable) as refused:
             write(cluster, name, b"k", b"v", ALL)
         assert (refused.value.outcome, refused.value.missing) == ("not_applied", (away,))
+
         with pytest.raises(MembersUnreachable) as unread:
             read(cluster, name, b"k", ALL)
         assert (unread.value.outcome, unread.value.missing) == (None, (away,))
+
     heal(cluster)
     assert running(cluster, leader).machine.revision == 0
 
@@ -190,14 +212,18 @@ def test_level_all_is_refused_while_a_voter_is_unreachable(cluster) -> None:
 def test_voter_lost_during_level_all_write_is_named_in_a_504_committed_error(cluster) -> None:
     leader, _, away = leader_and_followers(cluster)
     pending = start_write(cluster, leader, b"k", b"v", ALL, timeout_s=1.0)
-    until = cluster.time.now + 1.0
+
+    # Run until the leader has appended the write, and `away` has not.
+    deadline_s = cluster.time.now + 1.0
     while running(cluster, leader).engine.status().last_index == running(cluster, away).engine.status().last_index:
         cluster.run_for(0.0002)
-        assert cluster.time.now < until
+        assert cluster.time.now < deadline_s
+
     cluster.pause(away)
     with pytest.raises(DeadlineExceeded) as raised:
         cluster.run(pending)
     assert (raised.value.outcome, raised.value.missing) == ("committed", (away,))
+
     cluster.resume(away)
     cluster.run_for(3.0)
     assert values(cluster, b"k") == [b"v"] * 3
@@ -211,21 +237,24 @@ def corrupt_record(cluster: SimCluster, name: str, key: bytes, altered: bytes) -
     records.put(key, (altered, *record_of(raw)[1:], metadata(raw)[-1]))
 
 
-@pytest.mark.parametrize("place", range(3))
+@pytest.mark.parametrize("place", range(3), ids=["leader", "first follower", "second follower"])
 def test_level_all_read_finds_corrupt_replica_and_raises_alarm_everywhere(cluster, place) -> None:
     write(cluster, "n1", b"k", b"right", ALL)
     write(cluster, "n1", b"other", b"right", ALL)
-    altered = leader_and_followers(cluster)[place]
-    corrupt_record(cluster, altered, b"k", b"wrong")
+    corrupted = leader_and_followers(cluster)[place]
+    corrupt_record(cluster, corrupted, b"k", b"wrong")
+
     assert [value(cluster, name, b"other", ALL) for name in NODES] == [b"right"] * 3
     assert [alarms(cluster, name) for name in NODES] == [set()] * 3
+
     for name in NODES:
-        with pytest.raises(Divergence) as found:
+        with pytest.raises(Divergence) as raised:
             read(cluster, name, b"k", ALL)
-        assert (found.value.status, found.value.exit_code, found.value.outcome) == (500, 8, None)
-        assert altered in found.value.detail
+        assert (raised.value.status, raised.value.exit_code, raised.value.outcome) == (500, 8, None)
+        assert corrupted in raised.value.detail
     for name in NODES:
         assert {code for code, _ in alarms(cluster, name)} == {DIVERGENCE}
+
     # A write repairs the record.
     write(cluster, "n2", b"k", b"right again", ALL)
     assert [value(cluster, name, b"k", ALL) for name in NODES] == [b"right again"] * 3
@@ -238,12 +267,14 @@ def test_level_all_read_finds_corrupt_replica_and_raises_alarm_everywhere(cluste
 def test_leader_with_wrong_clock_hands_over_and_raises_alarm(cluster, jump_ms) -> None:
     skewed = cluster.leader()
     elections = cluster.invariants.elections_total
+
     cluster.processes[skewed].clock.jump_ms = jump_ms
     cluster.run_for(4.0)
     assert cluster.leader() != skewed
     assert cluster.invariants.elections_total == elections + 1
     assert [alarms(cluster, name) for name in NODES] == [{(CLOCK_DRIFT, skewed)}] * 3
     write(cluster, skewed, b"k", b"v", ALL)
+
     cluster.processes[skewed].clock.jump_ms = 0
     cluster.run_for(4.0)
     assert [alarms(cluster, name) for name in NODES] == [set()] * 3
@@ -252,14 +283,17 @@ def test_leader_with_wrong_clock_hands_over_and_raises_alarm(cluster, jump_ms) -
 def test_follower_with_wrong_clock_raises_alarm_without_election(cluster) -> None:
     leader, near, _ = leader_and_followers(cluster)
     elections = cluster.invariants.elections_total
+
     cluster.processes[near].clock.jump_ms = 5_000
     cluster.run_for(4.0)
     assert [alarms(cluster, name) for name in NODES] == [{(CLOCK_DRIFT, near)}] * 3
     assert (cluster.leader(), cluster.invariants.elections_total) == (leader, elections)
+
     # The next leader measures the drift itself, and the old leader's alarm does not persist.
     cluster.run(cluster.call(leader, lambda node: node.transfer_leader(others(leader, near)[0], timeout_s=2.0)))
     cluster.run_for(2.0)
     assert [alarms(cluster, name) for name in NODES] == [{(CLOCK_DRIFT, near)}] * 3
+
     cluster.processes[near].clock.jump_ms = 0
     cluster.run_for(4.0)
     assert [alarms(cluster, name) for name in NODES] == [set()] * 3
@@ -271,8 +305,10 @@ def test_write_stamped_by_a_leader_with_a_fast_clock_can_be_overwritten(cluster)
     cluster.processes[ahead].clock.jump_ms = 5_000
     write(cluster, ahead, b"k", b"from the future")
     cluster.run_for(4.0)
+
     write(cluster, ahead, b"k", b"quorum")
     assert value(cluster, ahead, b"k") == b"quorum"
+
     for name in NODES:
         receipt_id = write_one(cluster, name, b"k", b"one at %s" % name.encode())
         cluster.run_for(1.0)
@@ -287,7 +323,8 @@ class CountingWriter:
     """Writes increasing numbers to one key, and records when each was acknowledged."""
 
     def __init__(self, cluster: SimCluster, name: str) -> None:
-        self._cluster, self._name = cluster, name
+        self._cluster = cluster
+        self._name = name
         self._acknowledged: list[tuple[float, int]] = []
         self._task = cluster.loop.create_task(self._run())
 
@@ -314,7 +351,8 @@ def bounded_reads(
     cluster: SimCluster, counting_writer: CountingWriter, name: str, staleness_s: float, times: int = 30
 ) -> tuple[int, int]:
     """Return how many bounded reads at `name` were answered, and how many of those exceeded the bound."""
-    answered = stale = 0
+    answered = 0
+    stale = 0
     for _ in range(times):
         began_s = cluster.time.now
         try:
@@ -322,6 +360,7 @@ def bounded_reads(
         except DeadlineExceeded:
             cluster.run_for(0.05)
             continue
+
         answered += 1
         stale += int(shown or b"0") < counting_writer.last_acknowledged_by(began_s - staleness_s)
         cluster.run_for(0.05)
@@ -338,7 +377,7 @@ def counting_writer(cluster):
 def test_bounded_staleness_read_is_immediate_on_a_healthy_link(cluster, counting_writer) -> None:
     cluster.run_for(1.0)
     for name in NODES:
-        assert bounded_reads(cluster, counting_writer, name, 0.3) == (30, 0)
+        assert bounded_reads(cluster, counting_writer, name, staleness_s=0.3) == (30, 0)
 
 
 @pytest.mark.parametrize("staleness_s", [0.0, 0.01])
@@ -353,6 +392,7 @@ def test_bounded_staleness_read_waits_for_a_majority_to_return(cluster) -> None:
     isolate(cluster, near)
     write(cluster, leader, b"k", b"new")
     cluster.run_for(2.0)
+
     waiting = cluster.call(near, lambda node: node.get(b"k", level=ONE, max_staleness_s=0.0, timeout_s=8.0))
     cluster.run_for(2.0)
     cluster.network.heal_all()
@@ -362,18 +402,23 @@ def test_bounded_staleness_read_waits_for_a_majority_to_return(cluster) -> None:
 def test_stalled_messages_do_not_count_as_fresh(cluster, counting_writer) -> None:
     leader, near, _ = leader_and_followers(cluster)
     cluster.run_for(1.0)
+
     for stall_s in (0.1, 0.3, 0.6, 1.0, 2.0):
         cluster.network.block(leader, near)
         cluster.run_for(stall_s)
+
         began_s = cluster.time.now
         waiting = cluster.call(near, lambda node: node.get(b"n", level=ONE, max_staleness_s=0.15, timeout_s=3.0))
         cluster.run_for(0.05)
         cluster.network.heal(leader, near)
+
         shown = cluster.run(waiting).record
         assert int(shown.value) >= counting_writer.last_acknowledged_by(began_s - 0.15)
-        assert bounded_reads(cluster, counting_writer, near, 0.15, 10)[1] == 0
+        _, stale = bounded_reads(cluster, counting_writer, near, staleness_s=0.15, times=10)
+        assert stale == 0
+
     cluster.run_for(1.0)
-    assert bounded_reads(cluster, counting_writer, near, 0.15) == (30, 0)
+    assert bounded_reads(cluster, counting_writer, near, staleness_s=0.15) == (30, 0)
 
 
 @pytest.mark.long
@@ -383,19 +428,21 @@ def test_staleness_is_at_least_the_message_delay(cluster, counting_writer, mutan
     with nullcontext() if mutant is None else MUTANTS[mutant]():
         cluster.network.extra_s[leader, near] = 1.0
         cluster.run_for(4.0)
-        answered, stale = bounded_reads(cluster, counting_writer, near, 0.5)
+        answered, stale = bounded_reads(cluster, counting_writer, near, staleness_s=0.5)
         if mutant is not None:
             assert stale > 0
             return
         assert answered == 0, "it cannot know"
-        answered, stale = bounded_reads(cluster, counting_writer, near, 1.5)
+
+        answered, stale = bounded_reads(cluster, counting_writer, near, staleness_s=1.5)
         assert (answered, stale) == (30, 0)
+
         cluster.network.extra_s.clear()
         cluster.run_for(2.0)
-        assert bounded_reads(cluster, counting_writer, near, 0.5) == (30, 0)
+        assert bounded_reads(cluster, counting_writer, near, staleness_s=0.5) == (30, 0)
 
 
-@pytest.mark.parametrize("away_leads", [False, True])
+@pytest.mark.parametrize("away_leads", [False, True], ids=["at a follower", "at the leader"])
 def test_isolated_node_refuses_only_bounded_staleness_reads_with_504(cluster, away_leads) -> None:
     leader, near, _ = leader_and_followers(cluster)
     away = leader if away_leads else near
@@ -403,11 +450,14 @@ def test_isolated_node_refuses_only_bounded_staleness_reads_with_504(cluster, aw
     isolate(cluster, away)
     cluster.run_for(2.0)
     write(cluster, others(away)[0], b"k", b"new")
+
     with pytest.raises(DeadlineExceeded) as refused:
         read(cluster, away, b"k", ONE, max_staleness_s=1.0, timeout_s=0.5)
     assert (refused.value.status, refused.value.outcome) == (504, None)
+
     assert value(cluster, away, b"k", ONE) == b"old"
     assert value(cluster, others(away)[0], b"k", ONE, max_staleness_s=1.0) == b"new"
+
     heal(cluster)
     assert value(cluster, away, b"k", ONE, max_staleness_s=0.5) == b"new"
 
@@ -416,11 +466,14 @@ def test_read_with_min_revision_waits_for_it(cluster) -> None:
     leader, near, _ = leader_and_followers(cluster)
     isolate(cluster, near)
     revision = write(cluster, leader, b"k", b"v").revision
+
     with pytest.raises(DeadlineExceeded):
         read(cluster, near, b"k", ONE, min_revision=revision, timeout_s=0.3)
+
     waiting = cluster.call(near, lambda node: node.get(b"k", level=ONE, min_revision=revision, timeout_s=5.0))
     cluster.run_for(0.5)
     assert not waiting.done()
+
     cluster.network.heal_all()
     assert cluster.run(waiting).record.value == b"v"
 
@@ -431,39 +484,45 @@ def test_read_with_min_revision_waits_for_it(cluster) -> None:
 def test_retry_is_deduplicated_by_leader_restored_from_snapshot(cluster) -> None:
     leader, away, _ = leader_and_followers(cluster)
     session = cluster.run(cluster.call(leader, lambda node: node.open_session(timeout_s=2.0)))
-    names = [(session, 1, 1), (session, 2, 1), (session, 3, 1), b"a key"]
-    first = [
-        write(cluster, leader, b"counter", b"1", condition=MUST_BE_ABSENT, idempotency_token=names[0]),
-        write(cluster, leader, b"gone", b"1", idempotency_token=names[1]),
-        write(cluster, leader, b"gone", None, idempotency_token=names[2]),
-        write(cluster, leader, b"keyed", b"1", idempotency_token=names[3]),
-    ]
-    one = write_one(cluster, leader, b"one", b"1", idempotency_token=b"a key of level one")
+
+    def send_writes(name):
+        """The same requests each time. A tuple is the token of a request in a session."""
+        return [
+            write(cluster, name, b"counter", b"1", condition=MUST_BE_ABSENT, idempotency_token=(session, 1, 1)),
+            write(cluster, name, b"gone", b"1", idempotency_token=(session, 2, 1)),
+            write(cluster, name, b"gone", None, idempotency_token=(session, 3, 1)),
+            write(cluster, name, b"keyed", b"1", idempotency_token=b"a key"),
+        ]
+
+    first = send_writes(leader)
+    first_receipt = write_one(cluster, leader, b"one", b"1", idempotency_token=b"a key of level one")
     cluster.run_for(1.0)
+
+    # `away` misses so many writes that it has to catch up from a snapshot.
     cluster.kill(away)
     for number in range(400):
         write(cluster, leader, b"k%d" % (number % 50), b"v")
     cluster.run_for(1.0)
+
     sent = chunks_sent(cluster, leader)
     cluster.start(away)
     cluster.run_for(3.0)
     assert sent, "a snapshot was sent"
     assert cluster.converged()
+
     cluster.run(cluster.call(leader, lambda node: node.transfer_leader(away, timeout_s=2.0)))
     assert cluster.leader() == away
+
     revision = running(cluster, away).machine.revision
     for name in (away, leader):
-        again = [
-            write(cluster, name, b"counter", b"1", condition=MUST_BE_ABSENT, idempotency_token=names[0]),
-            write(cluster, name, b"gone", b"1", idempotency_token=names[1]),
-            write(cluster, name, b"gone", None, idempotency_token=names[2]),
-            write(cluster, name, b"keyed", b"1", idempotency_token=names[3]),
-        ]
+        again = send_writes(name)
         assert [answer.revision for answer in again] == [answer.revision for answer in first]
         assert [answer.version for answer in again] == [answer.version for answer in first]
-        repeated = write_one(cluster, name, b"one", b"1", idempotency_token=b"a key of level one")
+
+        retry_receipt = write_one(cluster, name, b"one", b"1", idempotency_token=b"a key of level one")
         cluster.run_for(1.0)
-        assert receipt(cluster, name, repeated).revision == receipt(cluster, away, one).revision
+        assert receipt(cluster, name, retry_receipt).revision == receipt(cluster, away, first_receipt).revision
+
     assert running(cluster, away).machine.revision == revision, "nothing was applied again"
     with pytest.raises(PreconditionFailed):
         write(cluster, away, b"counter", b"1", condition=MUST_BE_ABSENT, idempotency_token=(session, 4, 1))
@@ -475,10 +534,10 @@ def chunks_sent(cluster: SimCluster, sender: str) -> list[SnapshotChunk]:
     sent: list[SnapshotChunk] = []
     send = transport.send
 
-    def note(peer, message):
+    def record_and_send(peer, message):
         if isinstance(message, SnapshotChunk):
             sent.append(message)
         return send(peer, message)
 
-    transport.send = note
+    transport.send = record_and_send
     return sent

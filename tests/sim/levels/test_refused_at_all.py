@@ -17,17 +17,20 @@ from kvstore.testing import SimCluster
         (lambda node: node.put(b"k", b"w", level=Level.ALL, condition=99, timeout_s=5.0), PreconditionFailed),
         (lambda node: node.delete(b"absent", level=Level.ALL, timeout_s=5.0), NotFound),
     ],
+    ids=["failed condition", "absent key"],
 )
 def test_refused_level_all_write_waits_for_no_voter(write: Callable[[Node], Any], refused: type[KvError]) -> None:
     cluster = SimCluster(["n1", "n2", "n3"], seed=1)
     cluster.start_all()
     cluster.run(cluster.call("n1", lambda node: node.put(b"k", b"v", level=Level.ALL, timeout_s=5.0)))
+
     leader = cluster.leader()
     assert leader is not None
     node = cluster.node(leader)
     assert node is not None
     waited: list[int] = []
     node.engine.when_all_have = lambda index, _done: waited.append(index)  # type: ignore[method-assign]
+
     with pytest.raises(refused):
         cluster.run(cluster.call(leader, write))
     assert waited == []

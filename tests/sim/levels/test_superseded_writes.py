@@ -32,7 +32,7 @@ def empty_the_inbox_and_heal(cluster, leader):
     cluster.run_for(0.6)  # more than the clocks differ
     op = commands.delete_range(b"inbox/", b"inbox0")
     cluster.run(cluster.call(leader, lambda node: node.write(op, level=QUORUM, timeout_s=2.0)))
-    heal(cluster, 1.5)
+    heal(cluster, seconds=1.5)
 
 
 def logged_counts(log_line):
