@@ -1,16 +1,8 @@
 """When a follower replies to appends while its disk is busy, and what it acknowledges."""
 
-import pytest
-
 from kvstore import limits
 from kvstore.raft.context import RaftSettings
-from kvstore.transport.messages import Append
-from tests.support.store.lab import Lab
-
-
-@pytest.fixture
-def lab():
-    return Lab("n1", "n2", "n3")
+from tests.support.store.lab import plain_append
 
 
 def with_busy_follower(lab):
@@ -54,6 +46,7 @@ def test_each_append_gets_one_reply_after_its_own_sync(lab):
 def test_replies_do_not_wait_for_a_sync_that_outlasts_a_heartbeat(lab):
     leader, follower = with_busy_follower(lab)
     index = send_entry(lab, leader, follower)
+
     lab.now += 1.1 * RaftSettings().heartbeat_s
     leader.run()
     lab.deliver((leader.name, follower.name))
@@ -78,6 +71,7 @@ def test_an_ordinary_sync_does_not_look_like_a_slow_disk(lab):
 def test_commit_index_for_level_all_is_synced_after_the_running_sync(lab):
     leader, follower = with_busy_follower(lab)
     index = send_entry(lab, leader, follower)
+
     outcome = []
     lab.settle()
     leader.member.when_all_have(index, outcome.append)
@@ -98,11 +92,9 @@ def test_backlogged_follower_acknowledges_no_entry_that_the_new_leader_has_not_s
 
     term = former.member.term
     for seq in (1, 2):  # the second finds the new term unsynced
-        heartbeat = Append(
-            term=term + 1, seq=seq, prev_index=shared, prev_term=term, commit_index=shared,
-            sync_commit=False, reserve=False, entries=[], echo=0, majority_age_us=0,
-        )  # fmt: skip
+        heartbeat = plain_append(term + 1, seq=seq, prev_index=shared, prev_term=term, commit_index=shared, entries=[])
         follower.member.peer_message(successor.name, heartbeat)
+
     end_sync(follower)
     end_sync(follower)
     assert acknowledged(lab, follower, successor) == [shared, shared]

@@ -7,6 +7,15 @@ from kvstore.transport.messages import NO_MESSAGE, Append
 from tests.support.store.lab import Lab, LabNode
 
 
+def leader_after_a_write(lab: Lab) -> LabNode:
+    """Return a leader that has just committed a write, so that its next one is not a single write."""
+    leader = lab.elect()
+    lab.advance(1.0)
+    leader.propose(b"before")
+    lab.settle()
+    return leader
+
+
 def commit_on_leader_only(lab: Lab, leader: LabNode) -> LabNode:
     """Return a follower that has an entry but does not know that it is committed."""
     follower = next(node for node in lab.nodes.values() if node is not leader)
@@ -30,66 +39,57 @@ def test_the_commit_of_a_single_write_is_sent_at_once(lab: Lab) -> None:
     leader = lab.elect()
     lab.advance(1.0)
     follower = commit_on_leader_only(lab, leader)
-    assert notified_within(lab, leader, follower, 0.0)
+    assert notified_within(lab, leader, follower, seconds=0.0)
 
 
 def test_commit_is_piggybacked_on_the_next_write_that_is_not_deferred(lab: Lab) -> None:
-    leader = lab.elect()
-    lab.advance(1.0)
-    leader.propose(b"before")
-    lab.settle()
+    leader = leader_after_a_write(lab)
     follower = commit_on_leader_only(lab, leader)
-    assert not notified_within(lab, leader, follower, 0.6 * COMMIT_DELAY_S_MAX)
+    assert not notified_within(lab, leader, follower, seconds=0.6 * COMMIT_DELAY_S_MAX)
+
     leader.propose(b"y" * THRIFTY_ENTRY_BYTES_MAX)
-    assert notified_within(lab, leader, follower, 0.0)
+    assert notified_within(lab, leader, follower, seconds=0.0)
 
 
 def test_commit_is_sent_after_a_delay_without_further_writes(lab: Lab) -> None:
-    leader = lab.elect()
-    lab.advance(1.0)
-    leader.propose(b"before")
-    lab.settle()
+    leader = leader_after_a_write(lab)
     follower = commit_on_leader_only(lab, leader)
-    assert notified_within(lab, leader, follower, 1.2 * COMMIT_DELAY_S_MAX)
+    assert notified_within(lab, leader, follower, seconds=1.2 * COMMIT_DELAY_S_MAX)
 
 
 def test_send_commit_notifies_followers_at_once(lab: Lab) -> None:
-    leader = lab.elect()
-    lab.advance(1.0)
-    leader.propose(b"before")
-    lab.settle()
+    leader = leader_after_a_write(lab)
     follower = commit_on_leader_only(lab, leader)
+
     leader.member.send_commit()
-    assert notified_within(lab, leader, follower, 0.0)
+    assert notified_within(lab, leader, follower, seconds=0.0)
 
 
 def test_forwarding_follower_gets_one_notice_and_sends_no_reply(lab: Lab) -> None:
-    leader = lab.elect()
-    lab.advance(1.0)
-    leader.propose(b"before")
-    lab.settle()
+    leader = leader_after_a_write(lab)
     follower = commit_on_leader_only(lab, leader)
     assert not lab.wires[leader.name, follower.name]
+
     leader.member.send_commit(follower.name)
     leader.member.send_commit(follower.name)
     assert len(lab.wires[leader.name, follower.name]) == 1
+
     lab.deliver((leader.name, follower.name))
     assert follower.log[-1:] == [b"x"]
     assert not lab.wires[follower.name, leader.name]
 
 
 def test_commit_notice_commits_nothing_at_a_follower_that_lacks_the_entry(lab: Lab) -> None:
-    leader = lab.elect()
-    lab.advance(1.0)
-    leader.propose(b"before")
-    lab.settle()
+    leader = leader_after_a_write(lab)
     follower = commit_on_leader_only(lab, leader)
     other = next(node for node in lab.nodes.values() if node not in (leader, follower))
     lab.wires[leader.name, other.name].clear()
-    before = other.member.status().commit_index
+    commit_index = other.member.status().commit_index
+
     leader.member.send_commit(other.name)
     lab.deliver((leader.name, other.name))
-    assert other.member.status().commit_index == before
+    assert other.member.status().commit_index == commit_index
+
     lab.advance(1.0)
     assert other.log[-1:] == [b"x"]
 

@@ -39,9 +39,9 @@ def test_token_of_another_process_is_rejected() -> None:
 def test_token_never_decodes_to_a_later_time(start_s: float, after_s: float, later_s: float, base: int) -> None:
     clock = TokenClock(start_s, base)
     created_s = start_s + after_s
-    found = clock.decode(clock.token(created_s), created_s + later_s)
-    assert found is not None
-    assert created_s - 2e-6 <= found <= created_s + 1e-6
+    decoded_s = clock.decode(clock.token(created_s), created_s + later_s)
+    assert decoded_s is not None
+    assert created_s - 2e-6 <= decoded_s <= created_s + 1e-6
 
 
 # -- freshness records
@@ -50,8 +50,9 @@ def test_token_never_decodes_to_a_later_time(start_s: float, after_s: float, lat
 def test_freshness_is_that_of_the_last_applied_commit() -> None:
     freshness = StalenessTracker()
     assert freshness.as_of(1_000) == NEVER
-    freshness.record(10, 5.0)
-    freshness.record(12, 6.0)
+
+    freshness.record(commit_index=10, as_of_s=5.0)
+    freshness.record(commit_index=12, as_of_s=6.0)
     assert freshness.as_of(9) == NEVER
     assert freshness.as_of(10) == 5.0
     assert freshness.as_of(11) == 5.0
@@ -62,16 +63,17 @@ def test_freshness_is_that_of_the_last_applied_commit() -> None:
 def test_idle_heartbeats_refresh_without_adding_records() -> None:
     freshness = StalenessTracker()
     for turn in range(10_000):
-        freshness.record(10, float(turn))
+        freshness.record(commit_index=10, as_of_s=float(turn))
     assert len(freshness._records) == 1
     assert freshness.as_of(10) == 9_999.0
 
 
 def test_late_message_does_not_reduce_freshness() -> None:
     freshness = StalenessTracker()
-    freshness.record(10, 5.0)
+    freshness.record(commit_index=10, as_of_s=5.0)
     assert freshness.as_of(10) == 5.0
-    freshness.record(8, 3.0)
+
+    freshness.record(commit_index=8, as_of_s=3.0)
     assert freshness.as_of(10) == 5.0
 
 
@@ -82,7 +84,8 @@ def test_slow_follower_keeps_bounded_records_and_recovers() -> None:
     assert len(freshness._records) <= 64
     as_of = freshness.as_of(999)
     assert 0.0 <= as_of <= 999.0
-    freshness.record(999, 1_000.0)
+
+    freshness.record(commit_index=999, as_of_s=1_000.0)
     assert freshness.as_of(999) == 1_000.0
 
 
@@ -98,7 +101,9 @@ class LeaderReport(NamedTuple):
 def histories(draw: st.DrawFn) -> list[LeaderReport]:
     """Leaders' reports in time order. The commit index and confirmation time never decrease."""
     reports = []
-    commit, now_s, confirmed_s = 1, 0.0, 0.0
+    commit = 1
+    now_s = 0.0
+    confirmed_s = 0.0
     for _ in range(draw(st.integers(1, 30))):
         commit += draw(st.sampled_from([0, 0, 1, 2, 5]))
         now_s += draw(st.sampled_from([0.0, 1.0, 2.0]))
@@ -113,15 +118,21 @@ def test_unreliable_delivery_never_overestimates_freshness(
 ) -> None:
     """The bound is the latest confirmation time of any received report whose commit index has been applied."""
     arrivals = data.draw(st.lists(st.sampled_from(sent_reports), max_size=40))
-    freshness, arrived, applied, before = StalenessTracker(), [], 0, NEVER
+    freshness = StalenessTracker()
+    arrived = []
+    applied = 0
+    previous_as_of = NEVER
+
     for report in arrivals:
         freshness.record(report.commit, report.confirmed_s)
         arrived.append(report)
         applied = max(applied, data.draw(st.integers(0, sent_reports[-1].commit)))
+
         as_of = freshness.as_of(applied)
         assert as_of <= max((each.confirmed_s for each in arrived if each.commit <= applied), default=NEVER)
-        assert as_of >= before, "it is never taken back"
-        before = as_of
+        assert as_of >= previous_as_of, "it is never taken back"
+        previous_as_of = as_of
+
         # Also compare with reports that the follower never received.
         for each in sent_reports:
             if each.commit > applied:
@@ -130,11 +141,14 @@ def test_unreliable_delivery_never_overestimates_freshness(
 
 @given(sent_reports=histories(), data=st.data())
 def test_in_order_reports_give_exact_freshness(sent_reports: list[LeaderReport], data: st.DataObject) -> None:
-    freshness, arrived, applied = StalenessTracker(), [], 0
+    freshness = StalenessTracker()
+    arrived = []
+    applied = 0
+
     for report in sent_reports:
         freshness.record(report.commit, report.confirmed_s)
         arrived.append(report)
         applied = max(applied, data.draw(st.integers(0, report.commit)))
-        assert freshness.as_of(applied) == max(
-            (each.confirmed_s for each in arrived if each.commit <= applied), default=NEVER
-        )
+
+        confirmed_s = max((each.confirmed_s for each in arrived if each.commit <= applied), default=NEVER)
+        assert freshness.as_of(applied) == confirmed_s

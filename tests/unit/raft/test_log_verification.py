@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.raft.follower import Diverged
 from kvstore.transport.messages import Append, SnapshotChunk, SnapshotReply
-from tests.support.store.lab import Lab
+from tests.support.store.lab import Lab, plain_append
 
 
 class NewLeader:
@@ -30,12 +30,16 @@ class NewLeader:
     def send_half_a_snapshot(self) -> None:
         self.follower.receive_snapshot = lambda _incoming: Mock(received_bytes=100, is_loaded=False)
         index = self.committed.index + 10
-        self._send(SnapshotChunk(self.term, 1, index, self.term, offset=0, size=200, data=bytes(100)))
-        assert self.replies.pop() == SnapshotReply(self.term, 1, index, offset=100, done=False)
+        self._send(
+            SnapshotChunk(self.term, seq=1, index=index, index_term=self.term, offset=0, size=200, data=bytes(100))
+        )
+        assert self.replies.pop() == SnapshotReply(self.term, seq=1, index=index, offset=100, done=False)
 
     def send_heartbeat(self, *, prev_index: int, prev_term: int) -> None:
         self._send(
-            Append(self.term, 2, prev_index, prev_term, prev_index, sync_commit=False, reserve=False, entries=[])
+            plain_append(
+                self.term, seq=2, prev_index=prev_index, prev_term=prev_term, commit_index=prev_index, entries=[]
+            )
         )
 
     def _send(self, message: Append | SnapshotChunk) -> None:

@@ -3,6 +3,7 @@
 from typing import Any
 
 from kvstore.errors import DeadlineExceeded, KvError
+from kvstore.raft.interfaces import ProposalCallback
 from kvstore.raft.proposals import PendingProposals
 
 
@@ -10,11 +11,17 @@ def test_replaced_proposal_gets_unknown_outcome() -> None:
     """The node led, lost its entry at this index, and leads again."""
     pending = PendingProposals()
     outcomes: list[tuple[str, Any, KvError | None]] = []
-    pending.add(5, 1, lambda result, _index, error: outcomes.append(("first", result, error)))
-    pending.add(5, 3, lambda result, _index, error: outcomes.append(("second", result, error)))
-    pending.on_applied(5, 3, "done")
+
+    def record_as(name: str) -> ProposalCallback:
+        return lambda result, _index, error: outcomes.append((name, result, error))
+
+    pending.add(index=5, term=1, done=record_as("first"))
+    pending.add(index=5, term=3, done=record_as("second"))
+    pending.on_applied(index=5, term=3, result="done")
     pending.resolve()
-    assert [name for name, _, _ in outcomes] == ["first", "second"]
-    assert isinstance(outcomes[0][2], DeadlineExceeded)
-    assert outcomes[0][2].outcome == "unknown"
-    assert outcomes[1][1:] == ("done", None)
+
+    (name, _, error), second = outcomes
+    assert name == "first"
+    assert isinstance(error, DeadlineExceeded)
+    assert error.outcome == "unknown"
+    assert second == ("second", "done", None)

@@ -24,11 +24,11 @@ OVERRIDDEN_METHODS = [name for name in METHODS if name in vars(core.Core)]
 FAILURE_ADVICE = """
 PySyncObj is not the version that kvstore/raft/core.py was written for. Do not adapt the name and go on.
 1. Keep `pysyncobj==` in pyproject.toml where it was, unless there is a reason to change it.
-2. Read what changed in syncobj.py between the two versions: every handler that raft.py replaces or calls, every
+2. Read what changed in syncobj.py between the two versions: every handler that core.py replaces or calls, every
    attribute that it reads or sets, and whether a quorum, an index or a deadline is computed in another way.
 3. Go through the facts of jepsen-like/README.md one by one: `pytest jepsen-like/regressions`. A fact that no longer
    shows on the published library may have moved, not gone.
-4. Run the simulator with all mutants, then `./tests/run.sh --long`. Only then change raft.py, this test and the pin.
+4. Run the simulator with all mutants, then `./tests/run.sh --long`. Only then change core.py, this test and the pin.
 """
 
 
@@ -82,7 +82,8 @@ def parameters(method: Any) -> list[tuple[str, Any]]:
 
 @pytest.mark.parametrize("name", OVERRIDDEN_METHODS)
 def test_overridden_methods_keep_their_signatures(name: str) -> None:
-    ours, theirs = parameters(getattr(core.Core, name)), parameters(getattr(SyncObj, name))
+    ours = parameters(getattr(core.Core, name))
+    theirs = parameters(getattr(SyncObj, name))
     assert ours == theirs, f"{name} takes other parameters.\n{FAILURE_ADVICE}"
 
 

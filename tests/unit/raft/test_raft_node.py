@@ -14,7 +14,7 @@ from kvstore.storage.journal import JournalFailed
 from kvstore.storage.snapshots import SnapshotInfo
 from kvstore.transport import messages as wire
 from kvstore.transport.interfaces import Peer
-from tests.support.store.lab import Lab, LabNode
+from tests.support.store.lab import Lab, LabNode, plain_append
 
 
 def followers(lab: Lab, leader: LabNode) -> list[LabNode]:
@@ -26,9 +26,11 @@ def test_a_proposal_is_answered_once_a_majority_has_it_on_disk(lab: Lab) -> None
     follower = followers(lab, leader)[0]
     outcome = leader.propose(b"x")
     assert outcome == []
+
     lab.deliver((leader.name, follower.name))
     assert follower.journal.durable_index == leader.journal.durable_index
     assert outcome == []
+
     lab.deliver((follower.name, leader.name))
     assert outcome == [b"x"]
 
@@ -44,6 +46,7 @@ def test_isolated_node_rejoins_without_raising_the_term(lab: Lab) -> None:
     leader = lab.elect()
     isolated = followers(lab, leader)[0]
     term = leader.member.term
+
     lab.advance(20.0, isolated.name, step=0.05)
     lab.advance(1.0)
     assert lab.leaders() == [leader]
@@ -59,9 +62,11 @@ def test_a_read_is_confirmed_only_by_a_round_that_began_after_it(lab: Lab) -> No
     leader.member.read_index(lambda index, _error: confirmed.append(-index))
     leader.run()
     assert confirmed == []
+
     lab.deliver((leader.name, follower.name))
     lab.deliver((follower.name, leader.name))
     assert len(confirmed) == 1, "the second read came after the round was sent and must wait for the next"
+
     lab.settle()
     assert len(confirmed) == 2
 
@@ -70,10 +75,12 @@ def test_a_deposed_leader_confirms_no_read(lab: Lab) -> None:
     leader = lab.elect()
     results: list[object] = []
     lab.advance(0.2, leader.name)
+
     leader.member.read_index(lambda _index, error: results.append(error))
     lab.advance(1.5, leader.name)
     assert len(lab.leaders()) == 1
     assert lab.leaders() != [leader]
+
     lab.advance(0.5)
     assert len(results) == 1
     assert results[0] is not None
@@ -83,11 +90,15 @@ def test_replies_from_an_older_term_are_dropped(lab: Lab) -> None:
     leader = lab.elect()
     follower = followers(lab, leader)[0]
     leader.propose(b"x")
-    before = leader.member.dropped_total
-    forged = wire.AppendReply(leader.member.term - 1, 1, True, leader.journal.last_index, 0, 0, 0)
+    dropped = leader.member.dropped_total
+
+    old_term = leader.member.term - 1
+    index = leader.journal.last_index
+    forged = wire.AppendReply(old_term, seq=1, success=True, index=index, hint_term=0, applied=0, commit_durable=0)
     leader.member.peer_message(follower.name, forged)
     leader.run()
-    assert leader.member.dropped_total == before + 1
+
+    assert leader.member.dropped_total == dropped + 1
     assert leader.log == []
 
 
@@ -95,14 +106,16 @@ def test_repeated_votes_of_one_voter_count_once(lab: Lab) -> None:
     lab = Lab("n1", "n2", "n3", "n4", "n5")
     leader = lab.elect()
     candidate = followers(lab, leader)[0]
-    alone = [node.name for node in lab.nodes.values() if node is not candidate]
+    others = [node.name for node in lab.nodes.values() if node is not candidate]
     candidate.member.peer_lost(leader.name)
     candidate.member.peer_dial_failed(leader.name)
-    lab.advance(0.3, *alone)
+    lab.advance(0.3, *others)
+
     term = candidate.member.term + 1
+    voter = "n5" if candidate.name != "n5" else "n4"
     for _ in range(3):
-        candidate.member.peer_message("n5" if candidate.name != "n5" else "n4", wire.VoteReply(term, True, True))
-        candidate.member.peer_message("n5" if candidate.name != "n5" else "n4", wire.VoteReply(term, True, False))
+        candidate.member.peer_message(voter, wire.VoteReply(term, granted=True, pre=True))
+        candidate.member.peer_message(voter, wire.VoteReply(term, granted=True, pre=False))
         candidate.run()
     assert not candidate.member.leads
 
@@ -111,6 +124,7 @@ def test_failed_fsync_stops_node_without_sending_held_replies(lab: Lab) -> None:
     leader = lab.elect()
     follower = followers(lab, leader)[0]
     leader.propose(b"x")
+
     follower.disk.failing["sync"] = errno.EIO
     lab.deliver((leader.name, follower.name))
     assert isinstance(follower.error, JournalFailed)
@@ -123,37 +137,50 @@ def test_pickled_entry_kinds_from_peers_are_refused(lab: Lab) -> None:
     leader.propose(b"x")
     message = lab.wires[leader.name, follower.name].popleft()
     assert isinstance(message, wire.Append)
+
     for kind in (b"\x02", b"\x03", b"\x09", b""):
         entries = [(message.term, kind + b"cos\n")]
-        bad = wire.Append(message.term, message.seq, message.prev_index, message.prev_term, 0, False, False, entries)
-        before = follower.journal.entries[-1]
-        follower.member.peer_message(leader.name, bad)
+        pickled = plain_append(
+            message.term,
+            seq=message.seq,
+            prev_index=message.prev_index,
+            prev_term=message.prev_term,
+            commit_index=0,
+            entries=entries,
+        )
+        last_entry = follower.journal.entries[-1]
+        follower.member.peer_message(leader.name, pickled)
         follower.run()
-        assert follower.journal.entries[-1] == before
+        assert follower.journal.entries[-1] == last_entry
     assert follower.error is None
 
 
 def test_write_on_long_isolated_leader_has_unknown_outcome(lab: Lab) -> None:
-    old = lab.elect()
-    replaced = old.propose(b"lost")
-    lab.advance(1.5, old.name)
-    (new,) = lab.leaders()
-    new.propose(b"kept")
-    lab.advance(0.2, old.name)
-    assert len(replaced) == 1
-    assert isinstance(replaced[0], DeadlineExceeded)
-    assert replaced[0].outcome == "unknown"
+    old_leader = lab.elect()
+    outcome = old_leader.propose(b"lost")
+
+    lab.advance(1.5, old_leader.name)
+    (new_leader,) = lab.leaders()
+    new_leader.propose(b"kept")
+    lab.advance(0.2, old_leader.name)
+
+    assert len(outcome) == 1
+    assert isinstance(outcome[0], DeadlineExceeded)
+    assert outcome[0].outcome == "unknown"
+
     lab.advance(0.5)
     assert [node.log for node in lab.nodes.values()] == [[b"kept"]] * 3
 
 
 def test_overwritten_proposal_is_discarded(lab: Lab) -> None:
-    old = lab.elect()
-    outcome = old.propose(b"lost")
-    lab.advance(0.95, old.name)
-    (new,) = lab.leaders()
-    new.propose(b"kept")
+    old_leader = lab.elect()
+    outcome = old_leader.propose(b"lost")
+
+    lab.advance(0.95, old_leader.name)
+    (new_leader,) = lab.leaders()
+    new_leader.propose(b"kept")
     lab.advance(0.1)
+
     assert len(outcome) == 1
     assert isinstance(outcome[0], Discarded)
     assert outcome[0].outcome == "not_applied"
@@ -161,28 +188,31 @@ def test_overwritten_proposal_is_discarded(lab: Lab) -> None:
 
 def test_level_all_waits_for_durable_commit_on_every_voter(lab: Lab) -> None:
     leader = lab.elect()
-    second = followers(lab, leader)[1]
+    lagging = followers(lab, leader)[1]
     leader.propose(b"x")
-    lab.settle(second.name)
+    lab.settle(lagging.name)
     index = leader.journal.commit_index
-    done: list[object] = []
-    leader.member.when_all_have(index, done.append)
+
+    outcome: list[object] = []
+    leader.member.when_all_have(index, outcome.append)
     leader.run()
-    lab.advance(0.1, second.name)
-    assert done == []
-    assert leader.member.behind(index) == [second.name]
+    lab.advance(0.1, lagging.name)
+    assert outcome == []
+    assert leader.member.behind(index) == [lagging.name]
+
     lab.advance(0.2)
-    assert done == [None]
+    assert outcome == [None]
     assert all(node.journal.durable_commit >= index for node in lab.nodes.values())
 
 
 def test_a_single_voter_answers_only_after_its_own_fsync() -> None:
     lab = Lab("n1")
     node = lab.elect()
-    syncs = node.journal.durable_index
+    durable_index = node.journal.durable_index
     outcome = node.propose(b"x")
     assert outcome == [b"x"]
-    assert node.journal.durable_index == syncs + 1
+    assert node.journal.durable_index == durable_index + 1
+
     node.disk.failing["sync"] = errno.EIO
     outcome = node.propose(b"y")
     assert len(outcome) == 1
@@ -195,6 +225,7 @@ def test_a_restarted_member_remembers_its_term_its_vote_and_its_log(lab: Lab) ->
     leader.propose(b"x")
     lab.settle()
     term = leader.member.term
+
     restarted = LabNode(lab, leader.name, leader.disk)
     assert (restarted.member.term, restarted.journal.voted_for) == (term, leader.name)
     assert restarted.journal.entries == leader.journal.entries
@@ -202,15 +233,17 @@ def test_a_restarted_member_remembers_its_term_its_vote_and_its_log(lab: Lab) ->
 
 def test_leadership_transfer_is_prompt_and_keeps_proposals(lab: Lab) -> None:
     leader = lab.elect()
-    outcome = leader.propose(b"x")
-    outcomes: list[object] = []
-    leader.member.transfer(None, outcomes.append)
+    proposed = leader.propose(b"x")
+
+    transfer_outcome: list[object] = []
+    leader.member.transfer(None, transfer_outcome.append)
     queued = leader.propose(b"y")
     lab.advance(0.05)
-    assert outcomes == [None]
-    assert outcome == [b"x"]
-    (new,) = lab.leaders()
-    assert new is not leader
+
+    assert transfer_outcome == [None]
+    assert proposed == [b"x"]
+    (new_leader,) = lab.leaders()
+    assert new_leader is not leader
     assert queued == [], "what was not proposed is left to the layer above, which sends it to the new leader"
 
 
@@ -218,12 +251,14 @@ def test_transfer_to_silent_node_aborts_and_proposals_resume(lab: Lab) -> None:
     leader = lab.elect()
     silent = followers(lab, leader)[0]
     leader.propose(b"x")
-    outcomes: list[object] = []
-    leader.member.transfer(silent.name, outcomes.append)
+
+    transfer_outcome: list[object] = []
+    leader.member.transfer(silent.name, transfer_outcome.append)
     queued = leader.propose(b"y")
     lab.advance(1.0, silent.name)
-    assert len(outcomes) == 1
-    assert outcomes[0] is not None
+
+    assert len(transfer_outcome) == 1
+    assert transfer_outcome[0] is not None
     assert lab.leaders() == [leader]
     assert queued == [b"y"]
 
@@ -233,12 +268,14 @@ def test_reply_to_stale_append_is_not_a_rejection(lab: Lab) -> None:
     follower = followers(lab, leader)[0]
     leader.propose(b"x")
     lab.settle()
-    behind = wire.Append(leader.member.term - 1, 7, 1, 0, 1, False, False, [])
-    follower.member.peer_message(leader.name, behind)
+
+    stale = plain_append(leader.member.term - 1, seq=7, prev_index=1, prev_term=0, commit_index=1, entries=[])
+    follower.member.peer_message(leader.name, stale)
     follower.run()
     reply = lab.wires[follower.name, leader.name].popleft()
     assert isinstance(reply, wire.AppendReply)
     assert reply.term == leader.member.term
+
     dropped = leader.member.dropped_total
     leader.member.peer_message(follower.name, reply)
     leader.run()
@@ -246,27 +283,31 @@ def test_reply_to_stale_append_is_not_a_rejection(lab: Lab) -> None:
     assert not lab.wires[leader.name, follower.name], "nothing is sent again"
 
 
-@pytest.mark.parametrize("terms", [(1, 2), (1, 0), (0,)])
+@pytest.mark.parametrize("terms", [(1, 2), (1, 0), (0,)], ids=["above the leader's", "falling", "below the log's"])
 def test_append_with_impossible_terms_is_dropped(lab: Lab, terms: tuple[int, ...]) -> None:
     leader = lab.elect()
     leader.propose(b"x")
     lab.settle()
     follower = followers(lab, leader)[0]
-    before = list(follower.journal.entries)
-    _, index, term = before[-1]
+    entries_before = list(follower.journal.entries)
+    _, index, term = entries_before[-1]
     assert term == 1
-    entries = [(each, b"\x00y") for each in terms]
-    follower.member.peer_message(leader.name, wire.Append(term, 99, index, term, 1, False, False, entries))
+
+    entries = [(entry_term, b"\x00y") for entry_term in terms]
+    append = plain_append(term, seq=99, prev_index=index, prev_term=term, commit_index=1, entries=entries)
+    follower.member.peer_message(leader.name, append)
     follower.run()
+
     assert follower.error is None
-    assert follower.journal.entries == before
+    assert follower.journal.entries == entries_before
 
 
 def test_a_chunk_beyond_the_size_of_its_snapshot_is_dropped(lab: Lab) -> None:
     leader = lab.elect()
     follower = followers(lab, leader)[0]
-    chunk = wire.SnapshotChunk(leader.member.term, 1, 50, 1, 0, 10, bytes(20))
+    chunk = wire.SnapshotChunk(leader.member.term, seq=1, index=50, index_term=1, offset=0, size=10, data=bytes(20))
     dropped = follower.member.dropped_total
+
     follower.member.peer_message(leader.name, chunk)
     follower.run()
     assert follower.error is None
@@ -276,26 +317,28 @@ def test_a_chunk_beyond_the_size_of_its_snapshot_is_dropped(lab: Lab) -> None:
 def test_snapshot_replaced_during_lookup_sends_the_newer_one(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     """Local snapshots finish in another thread, so one can appear at any point of the leader's step."""
     leader = lab.elect()
-    lead, store = leader.member.leadership, leader.snapshots
-    assert lead is not None
+    leadership = leader.member.leadership
+    store = leader.snapshots
+    assert leadership is not None
 
     def save(index: int) -> None:
-        writer = store.writer(index, 1, leader.journal.configuration)
+        writer = store.writer(index, term=1, configuration=leader.journal.configuration)
         writer.add(b"frame")
         writer.commit()
 
-    save(10)
+    save(index=10)
     latest = store.latest
 
     def latest_then_replace() -> SnapshotInfo | None:
         info = latest()
         monkeypatch.setattr(store, "latest", latest)
-        save(20)
+        save(index=20)
         return info
 
     monkeypatch.setattr(store, "latest", latest_then_replace)
     progress = Progress()
-    lead._begin_snapshot("n2", progress)
+    leadership._begin_snapshot("n2", progress)
+
     assert progress.snapshot is not None
     assert progress.snapshot.info.index == 20
     assert progress.snapshot.next_chunk() is not None
@@ -308,41 +351,54 @@ def test_compaction_keeps_unapplied_entries() -> None:
     leader = lab.elect()
     follower = followers(lab, leader)[0]
     lab.settle()
-    _, before, term = follower.journal.entries[-1]
-    for index in range(before, before + 20):
-        one = wire.Append(term, 100 + index, index, term, before, False, False, [(term, b"\x00" + bytes(5_000))])
-        follower.member.peer_message(leader.name, one)
+
+    _, committed, term = follower.journal.entries[-1]
+    for index in range(committed, committed + 20):
+        entries = [(term, b"\x00" + bytes(5_000))]
+        append = plain_append(
+            term, seq=100 + index, prev_index=index, prev_term=term, commit_index=committed, entries=entries
+        )
+        follower.member.peer_message(leader.name, append)
         follower.run()
-    applied, last = follower.member.applied_index, follower.journal.last_index
-    assert (applied, last) == (before, before + 20)
+    applied = follower.member.applied_index
+    last = follower.journal.last_index
+    assert (applied, last) == (committed, committed + 20)
+
     follower.member._context.settings = follower.member._context.settings._replace(log_keep_bytes=0)
-    follower.member.compact(SnapshotInfo(last, 1, 1, "", follower.journal.configuration))
+    follower.member.compact(SnapshotInfo(last, term=1, size=1, path="", configuration=follower.journal.configuration))
     for _ in range(10):
         follower.journal.sync()
     assert follower.journal.entries[0].index <= applied
 
 
-@pytest.mark.parametrize("late_reply", [False, True])
+@pytest.mark.parametrize("late_reply", [False, True], ids=["no late reply", "late reply"])
 def test_member_with_rolled_back_disk_gets_its_entries_again(lab: Lab, late_reply: bool) -> None:
     leader = lab.elect()
     follower, third = followers(lab, leader)
     leader.propose(b"before")
     lab.advance(0.2)
     image = copy.deepcopy(follower.disk)
+
     for number in range(20):
         leader.propose(b"%d" % number)
     lab.advance(0.2)
     last = leader.journal.last_index
     assert follower.journal.durable_index == last
+
     # The same leader in the same term still has this member's old match index.
-    restored = lab.nodes[follower.name] = LabNode(lab, follower.name, image)
+    restored = LabNode(lab, follower.name, image)
+    lab.nodes[follower.name] = restored
     assert restored.journal.durable_index < last
     restored.member.start(restored)
     for node in (leader, third):
-        restored.member.peer_connected(Peer(node.name, "", 1, ""))
-        node.member.peer_connected(Peer(restored.name, "", 1, ""))
+        restored.member.peer_connected(Peer(node.name, identity="", incarnation=1, http=""))
+        node.member.peer_connected(Peer(restored.name, identity="", incarnation=1, http=""))
     if late_reply:  # from the member's previous process
-        leader.member.peer_message(restored.name, wire.AppendReply(leader.member.term, 1, True, last, 0, last, last))
+        reply = wire.AppendReply(
+            leader.member.term, seq=1, success=True, index=last, hint_term=0, applied=last, commit_durable=last
+        )
+        leader.member.peer_message(restored.name, reply)
+
     # Use a fixed number of rounds: a leader that insisted on that index would never settle.
     for _ in range(20):
         lab.now += 0.01
@@ -350,6 +406,7 @@ def test_member_with_rolled_back_disk_gets_its_entries_again(lab: Lab, late_repl
         lab.deliver((leader.name, restored.name), (restored.name, leader.name))
     assert restored.journal.durable_index == last
     assert lab.leaders() == [leader]
+
     outcome = leader.propose(b"after")
     lab.advance(0.2, third.name)
     assert restored.journal.durable_index == leader.journal.last_index
@@ -361,7 +418,12 @@ def test_calls_of_every_kind_go_to_the_host(lab: Lab, monkeypatch: pytest.Monkey
     leader = lab.elect()
     received: list[object] = []
     monkeypatch.setattr(leader, "call", lambda _peer, message: received.append(message))
-    calls = [wire.Call(1, "write", []), wire.TracedCall(2, "write", [], "request", ""), wire.Return(1, [], None)]
+
+    calls = [
+        wire.Call(id=1, method="write", body=[]),
+        wire.TracedCall(id=2, method="write", body=[], request_id="request", traceparent=""),
+        wire.Return(id=1, body=[], error=None),
+    ]
     for message in calls:
         leader.member.peer_message(followers(lab, leader)[0].name, message)
     assert received == calls
@@ -374,7 +436,8 @@ def test_won_pre_vote_is_void_once_a_rival_has_begun_that_term(lab: Lab, rival_l
     term = node.member.term + 1
 
     node.member.peer_message(rival.name, wire.VoteReply(term, granted=True, pre=True), more=True)
-    node.member.peer_message(rival.name, wire.VoteRequest(term, 9, rival_log_term, pre=False, transfer=False))
+    request = wire.VoteRequest(term, last_index=9, last_term=rival_log_term, pre=False, transfer=False)
+    node.member.peer_message(rival.name, request)
     lab.advance(2.0, *lab.names)
     assert node.member.term == term
 
@@ -382,7 +445,9 @@ def test_won_pre_vote_is_void_once_a_rival_has_begun_that_term(lab: Lab, rival_l
 def test_repeated_vote_request_is_granted_again(lab: Lab) -> None:
     node, candidate = followers(lab, lab.elect())
     term = node.member.term + 1
+
     for _ in range(2):
-        node.member.peer_message(candidate.name, wire.VoteRequest(term, 9, term - 1, pre=False, transfer=True))
+        request = wire.VoteRequest(term, last_index=9, last_term=term - 1, pre=False, transfer=True)
+        node.member.peer_message(candidate.name, request)
         node.run()
     assert list(lab.wires[node.name, candidate.name]) == [wire.VoteReply(term, granted=True, pre=False)] * 2

@@ -10,12 +10,8 @@ from kvstore.util.rounds import ROUNDS_IN_FLIGHT_MAX
 from tests.support.store.lab import Lab
 
 
-@pytest.fixture
-def lab():
-    return Lab("n1", "n2", "n3")
-
-
 def start_read(leader):
+    """Return a list that gets the read's error, or None once the read is confirmed."""
     errors = []
     leader.member.read_index(lambda _index, error: errors.append(error))
     leader.run()
@@ -33,6 +29,7 @@ def confirm_first_round(lab):
     first, second = (name for name in lab.nodes if name != leader.name)
     outcome = start_read(leader)
     assert recipients(lab, leader) == {first, second}
+
     lab.deliver((leader.name, first), (first, leader.name))
     assert outcome == [None]
     lab.settle()
@@ -43,8 +40,10 @@ def test_read_rounds_go_to_the_last_majority_and_to_all_voters_once_per_heartbea
     leader, first, second = confirm_first_round(lab)
     outcome = start_read(leader)
     assert (recipients(lab, leader), outcome) == ({first}, [])
+
     lab.settle()
     assert outcome == [None]
+
     lab.advance(1.1 * RaftSettings().heartbeat_s)
     start_read(leader)
     assert recipients(lab, leader) == {first, second}
@@ -55,17 +54,22 @@ def test_a_stalled_follower_delays_one_round_and_is_replaced(lab):
     outcome = start_read(leader)
     lab.settle(first)
     assert outcome == []
+
     lab.advance(READ_ROUND_REPEAT_S + 0.002, first, step=0.001)
     assert outcome == [None]
+
     start_read(leader)
     assert recipients(lab, leader) == {second}
 
 
 def test_a_read_that_arrives_during_a_round_gets_the_next_one_without_delay(lab):
     leader, first, _ = confirm_first_round(lab)
-    earlier, later = start_read(leader), start_read(leader)
+    earlier = start_read(leader)
+    later = start_read(leader)
+
     lab.deliver((leader.name, first), (first, leader.name))
     assert (earlier, later) == ([None], [])
+
     lab.deliver((leader.name, first), (first, leader.name))
     assert later == [None]
 
@@ -96,6 +100,7 @@ def test_reads_beyond_the_bound_on_rounds_share_the_next_free_one(lab):
 def test_steady_reads_do_not_keep_the_rounds_at_a_stalled_follower(lab):
     leader, first, _ = confirm_first_round(lab)
     outcome = start_read(leader)
+
     for _ in range(3):
         lab.advance(READ_ROUND_REPEAT_S / 2, first, step=READ_ROUND_REPEAT_S / 2)
         start_read(leader)
@@ -106,7 +111,7 @@ def register_members(lab):
     """Record each voter's identity, and add a learner. Returns the leader and the name of a follower."""
     leader = lab.elect()
     voters = [each._replace(identity=f"id-{each.name}") for each in leader.member.configuration.members]
-    for members in (voters, [*voters, Member("learner", "", "", voter=False, identity="id-learner")]):
+    for members in (voters, [*voters, Member("learner", peer="", http="", voter=False, identity="id-learner")]):
         assert leader.member.change(tuple(members), lambda *_: None) is None
         lab.advance(0.1, "learner")
     return leader, next(name for name in lab.nodes if name != leader.name)
