@@ -53,12 +53,12 @@ def assert_serves(site, sick):
 # -- the actions
 
 
-async def add(site, via, _target):
+async def add(site, via, _target=None):
     view = await site.client(via).add_member(SPARE, f"{SPARE}:{PORT}")
     assert SPARE in [member.name for member in view.members]
 
 
-async def add_and_start(site, via, target):
+async def add_and_start(site, via, target=None):
     site.cluster.start(SPARE)
     await add(site, via, target)
 
@@ -94,7 +94,7 @@ ACTIONS = {
     "remove": Action(
         lambda site, via, target: site.client(via).remove_member(target),
         lambda leader, target: target not in leader.engine.configuration.names,
-        ROLES,
+        targets=ROLES,
     ),
     "transfer": Action(transfer, targets=(None, *ROLES)),
     "add user": Action(client_call("add_user", "app"), lambda leader, _: "app" in leader.auth.users),
@@ -131,11 +131,11 @@ def all_cases():
 
 
 QUICK_CASES = {
-    Case(3, plan.HUNG, "follower", 0.0, "remove", "follower", "leader"),
-    Case(3, plan.FULL, "follower", 0.0, "remove", "leader", "follower"),
-    Case(3, plan.FULL, "follower", 0.0, "add", None, "sick"),
-    Case(3, plan.FULL, "follower", 0.0, "add user", None, "sick"),
-    Case(3, plan.FULL, "follower", 0.0, "setting", None, "sick"),
+    Case(voters=3, fault=plan.HUNG, strikes="follower", delay_s=0.0, action="remove", target="follower", via="leader"),
+    Case(voters=3, fault=plan.FULL, strikes="follower", delay_s=0.0, action="remove", target="leader", via="follower"),
+    Case(voters=3, fault=plan.FULL, strikes="follower", delay_s=0.0, action="add", target=None, via="sick"),
+    Case(voters=3, fault=plan.FULL, strikes="follower", delay_s=0.0, action="add user", target=None, via="sick"),
+    Case(voters=3, fault=plan.FULL, strikes="follower", delay_s=0.0, action="setting", target=None, via="sick"),
 }
 
 
@@ -164,10 +164,12 @@ def test_action_is_refused_or_leaves_a_cluster_that_serves(case):
         sick = site.names[0 if case.strikes == "leader" else -1]
         site.inject(case.fault, sick)
         keep_writing(site, site.names[1], case.delay_s)
+
         leader = site.cluster.leader()
         follower = next(name for name in site.names if name not in (leader, sick))
         names = {"leader": leader, "follower": follower, "sick": sick, None: None}
-        action, target = ACTIONS[case.action], names[case.target]
+        action = ACTIONS[case.action]
+        target = names[case.target]
 
         error = error_of(site, action.send(site, names[case.via], target))
         assert error is None or not must_succeed(case)
@@ -187,14 +189,16 @@ def test_action_is_refused_or_leaves_a_cluster_that_serves(case):
 def test_learner_whose_disk_hangs_is_promoted_only_after_it_has_recovered(voters):
     with closing(Site(voters)) as site:
         engine = site.leader.engine
-        site.run(add_and_start(site, engine.name, None))
+        site.run(add_and_start(site, engine.name))
         while not engine.configuration.member(SPARE).identity:
             site.cluster.run_for(0.005)
             assert site.cluster.time.now < 20
         site.cluster.run_for(0.02)
-        site.cluster.hang_disk(SPARE, 2.0)
+
+        site.cluster.hang_disk(SPARE, seconds=2.0)
         site.cluster.run_for(1.9)
         assert SPARE not in engine.configuration.voters
+
         run_until(site.cluster, lambda: SPARE in engine.configuration.voters)
 
 
@@ -203,21 +207,24 @@ def test_learner_whose_disk_hangs_is_promoted_only_after_it_has_recovered(voters
 @pytest.mark.parametrize("voters", [2, 4])
 def test_removing_a_sick_voter_restores_writes_if_half_of_the_disks_have_failed(voters, fault):
     with closing(Site(voters)) as site:
-        leader, sick = site.names[0], site.names[voters // 2 :]
+        leader = site.names[0]
+        sick = site.names[voters // 2 :]
         for name in sick:
             site.inject(fault, name)
         assert not site.run(site.cluster.call(leader, try_write))
+
         site.run(site.client(leader).remove_member(sick[0], force=True))
         assert_serves(site, sick[-1])
 
 
 def test_deposed_leader_does_not_judge_by_its_outdated_members():
-    with closing(Site(3)) as site:
+    with closing(Site(size=3)) as site:
         old, *others = site.names
         site.cluster.pause(old)
         site.cluster.partition([old], others)
         run_until(site.cluster, lambda: site.cluster.leader() != old)
-        site.run(add(site, site.cluster.leader(), None))
+        site.run(add(site, site.cluster.leader()))
+
         removal = site.cluster.call(old, lambda node: node.remove_member(SPARE, force=False, timeout_s=2.0))
         site.cluster.resume(old)
         with pytest.raises(Unavailable):

@@ -16,13 +16,13 @@ from kvstore.testing.cluster import SIM_SETTINGS, silence_logs
 from kvstore.transport.interfaces import Peer
 from tests.support.store.sim_levels import NODES, others, run_until, running
 
-PUSH = commands.atomic_batch((), [steps.Push((b"list",), 1, (b"x",), 0)])
+PUSH = commands.atomic_batch((), [steps.Push((b"list",), left=1, elements=(b"x",), only_if_present=0)])
 WRITES_OF_LATER_LEVELS = (
     commands.set_setting("history_revisions_max", 500),
     commands.auth(USER_ADD, "ann", b""),
     commands.put(b"k", b"v", ttl_ms=10_000),
     commands.open_session("ann"),
-    commands.stream(b"events", stream_actions.Add(b"", pack_fields([b"v", b"1"]), None, 0)),
+    commands.stream(b"events", stream_actions.Add(id=b"", event=pack_fields([b"v", b"1"]), trim=None, must_exist=0)),
     PUSH,
     commands.expire_keys(0),
 )
@@ -99,10 +99,12 @@ def test_a_new_cluster_serves_every_kind_of_write_without_any_one_node(new_clust
     cluster = new_cluster()
     cluster.start_all()
     run_until(cluster, lambda: bool(moment(cluster)))
+
     cluster.kill(victim)
     cluster.run_for(0.01)
     for op in WRITES_OF_LATER_LEVELS:
         execute(cluster, others(victim)[0], op)
+
     cluster.run_for(0.2)
     assert levels(cluster) == {LEVEL}
 
@@ -122,16 +124,17 @@ def test_a_founding_member_that_never_comes_is_not_waited_for(new_cluster):
 
 @pytest.mark.parametrize("held", NODES)
 def test_a_hold_on_one_founding_member_caps_the_cluster_also_if_that_member_fails(new_cluster, held):
-    cluster = new_cluster({held: STREAMS})
+    cluster = new_cluster(holds={held: STREAMS})
     cluster.start_all()
     run_until(cluster, cluster.linked)
+
     cluster.kill(held)
     cluster.run_for(3.0)
     assert levels(cluster) == {STREAMS}
 
 
 def test_the_level_follows_the_lowest_hold(new_cluster):
-    cluster = started(new_cluster({"n1": 1, "n2": STREAMS, "n3": DEADLINES}))
+    cluster = started(new_cluster(holds={"n1": 1, "n2": STREAMS, "n3": DEADLINES}))
     for name, level in (("n1", 1), ("n2", STREAMS), ("n3", DEADLINES)):
         assert levels(cluster) == {level}
         restart(cluster, name)
@@ -142,11 +145,12 @@ def test_the_level_follows_the_lowest_hold(new_cluster):
 def test_a_refusal_names_the_members_that_are_old_held_or_unreachable(new_cluster, known_levels):
     names = (*NODES, "n4", "n5")
     known_levels["n2"] = STREAMS
-    cluster = new_cluster({"n2": STREAMS, "n3": STREAMS}, names)
-    cluster.priorities["n1"] = 100
+    cluster = new_cluster(holds={"n2": STREAMS, "n3": STREAMS}, names=names)
+    cluster.priorities["n1"] = 100  # so that it leads
     started(cluster, names).kill("n4")
     cluster.run_for(1.0)
     assert cluster.leader() == "n1"
+
     with pytest.raises(UpgradeIncomplete) as refused:
         execute(cluster, "n5", PUSH)
     error = refused.value
@@ -156,25 +160,29 @@ def test_a_refusal_names_the_members_that_are_old_held_or_unreachable(new_cluste
 
 
 def test_the_level_waits_for_a_member_that_is_down_and_may_return_with_a_lower_one(new_cluster):
-    cluster = started(new_cluster({"n1": DEADLINES}))
+    cluster = started(new_cluster(holds={"n1": DEADLINES}))
     cluster.kill("n3")
     restart(cluster, "n1")
     assert levels(cluster) == {DEADLINES}
+
     restart(cluster, "n3", hold=DEADLINES)
     assert levels(cluster) == {DEADLINES}
+
     restart(cluster, "n3")
     assert levels(cluster) == {LEVEL}
 
 
 def test_an_open_connection_to_a_silent_member_is_no_announcement(new_cluster):
-    cluster = new_cluster({"n1": DEADLINES})
-    cluster.priorities["n2"] = 100
+    cluster = new_cluster(holds={"n1": DEADLINES})
+    cluster.priorities["n2"] = 100  # so that it leads
     started(cluster).pause("n3")
     cluster.run_for(0.5)
+
     cluster.kill("n1")
     del cluster.feature_levels_max["n1"]
     cluster.start("n1")
     cluster.run_for(2.0)
+
     assert cluster.leader() == "n2"
     assert running(cluster, "n2").engine.peer("n3") is not None
     assert levels(cluster) == {DEADLINES}
@@ -183,33 +191,38 @@ def test_an_open_connection_to_a_silent_member_is_no_announcement(new_cluster):
 def test_a_hold_below_the_level_in_force_changes_nothing(cluster):
     for name in NODES:
         restart(cluster, name, hold=1)
+
     for op in WRITES_OF_LATER_LEVELS:
         execute(cluster, "n1", op)
     assert levels(cluster) == {LEVEL}
 
 
 def test_a_new_leader_does_not_refuse_what_its_unapplied_entries_allow(new_cluster):
-    cluster = new_cluster({"n1": 1})
-    cluster.priorities["n2"] = 100
+    cluster = new_cluster(holds={"n1": 1})
+    cluster.priorities["n2"] = 100  # so that it leads
     started(cluster).kill("n1")
     cluster.feature_levels_max.clear()
     cluster.start("n1")
+
     follower = running(cluster, "n3").engine
     run_until(cluster, lambda: follower.status().last_index > follower.applied_index)
     cluster.power_off("n2")  # its followers have the entry that raises the level, but not its commit
     run_until(cluster, lambda: cluster.leader() is not None)
+
     assert running(cluster, cluster.leader()).machine.feature_level == 1, "it should not have applied its log yet"
     assert execute(cluster, cluster.leader(), PUSH).result.version
 
 
 def test_a_joining_member_holds_the_level_and_one_that_never_starts_does_not(new_cluster):
-    cluster = started(new_cluster({"n1": STREAMS, "n4": DEADLINES}, spares=["n4", "n5"]))
+    cluster = started(new_cluster(holds={"n1": STREAMS, "n4": DEADLINES}, spares=["n4", "n5"]))
     cluster.start("n4")
     for name in ("n4", "n5"):
         cluster.run(cluster.call("n2", lambda node, name=name: node.add_member(name, f"{name}:8481", timeout_s=3.0)))
         cluster.run_for(2.0)
+
     restart(cluster, "n1")
     assert levels(cluster) == {DEADLINES}
+
     restart(cluster, "n4")
     assert levels(cluster) == {LEVEL}
 
@@ -219,6 +232,7 @@ def test_a_version_that_does_not_know_the_level_cannot_join(new_cluster, known_l
     cluster = started(new_cluster(spares=["n4"]), [*NODES, "n4"])
     cluster.run(cluster.call("n1", lambda node: node.add_member("n4", "n4:8481", timeout_s=3.0)))
     cluster.run_for(3.0)
+
     *_, joining = cluster.run(cluster.call("n1", Node.cluster)).members
     assert not joining.voter
     assert f"the cluster uses feature level {LEVEL}" in joining.refusal

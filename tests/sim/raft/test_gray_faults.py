@@ -29,8 +29,11 @@ from tests.support.store.sim_levels import (
 @pytest.mark.parametrize("faults", [faults for _, faults in GRAY_FAULTS], ids=lambda faults: "+".join(faults))
 def test_healthy_majority_serves_and_every_node_knows_its_health(faults, size):
     nodes = tuple(f"n{number + 1}" for number in range(size))
-    lasting = tuple(PlannedFault(2.0, 2.0 + 2 * GRAY_S, kind, roles) for kind, roles in faults.items())
-    result = run(Schedule(1, False, nodes, (), lasting, ()))
+    lasting = tuple(
+        PlannedFault(at_s=2.0, until_s=2.0 + 2 * GRAY_S, kind=kind, nodes=roles) for kind, roles in faults.items()
+    )
+    result = run(Schedule(seed=1, tight=False, nodes=nodes, spares=(), faults=lasting, clients=()))
+
     assert result.problem is None
     assert result.counts["faults"] == len(faults)
     assert result.counts["probes"] > 30 * size
@@ -38,8 +41,11 @@ def test_healthy_majority_serves_and_every_node_knows_its_health(faults, size):
 
 @pytest.mark.parametrize("kind", ["outage", "blackout"])
 def test_gray_faults_outlast_a_long_downtime(kind):
-    downtime = PlannedFault(5.0, 10.0, kind, NODES)
-    plans = (with_gray_faults(Schedule(seed, False, NODES, (), (downtime,), ())) for seed in range(100))
+    downtime = PlannedFault(at_s=5.0, until_s=10.0, kind=kind, nodes=NODES)
+    schedules = (
+        Schedule(seed, tight=False, nodes=NODES, spares=(), faults=(downtime,), clients=()) for seed in range(100)
+    )
+    plans = map(with_gray_faults, schedules)
     plan = next(plan for plan in plans if plan.has_gray_faults)
 
     assert downtime in plan.faults
@@ -47,7 +53,7 @@ def test_gray_faults_outlast_a_long_downtime(kind):
 
 
 def test_gray_fault_is_left_out_only_until_a_late_founder_can_vote():
-    fault = PlannedFault(0.0, GRAY_S, "hung-disk", ("follower",))
+    fault = PlannedFault(at_s=0.0, until_s=GRAY_S, kind="hung-disk", nodes=("follower",))
     with closing(SimCluster(NODES)) as cluster:
         nemesis = SimNemesis(cluster, NODES)
         cluster.start_all()
@@ -67,10 +73,11 @@ def test_gray_fault_is_left_out_only_until_a_late_founder_can_vote():
 
 def test_hung_disk_completes_no_sync_until_the_hang_ends(cluster):
     leader, follower, _ = leader_and_followers(cluster)
-    cluster.hang_disk(follower, 4.0)
+    cluster.hang_disk(follower, seconds=4.0)
     pending = start_write(cluster, follower, b"k", b"v", ONE, timeout_s=10.0)
     cluster.run_for(3.9)
     assert not pending.done()
+
     write(cluster, leader, b"other", b"v")
     cluster.run_for(0.2)
     assert pending.result().receipt is not None
@@ -79,20 +86,22 @@ def test_hung_disk_completes_no_sync_until_the_hang_ends(cluster):
 
 def test_write_at_level_one_on_a_hung_disk_times_out_and_takes_effect_later(cluster):
     leader, follower, _ = leader_and_followers(cluster)
-    cluster.hang_disk(follower, 2.0)
+    cluster.hang_disk(follower, seconds=2.0)
     pending = start_write(cluster, follower, b"k", b"v", ONE, timeout_s=1.0)
     cluster.run_for(1.1)
     error = pending.exception()
     assert (type(error), error.outcome, error.level) == (DeadlineExceeded, "unknown", ONE)
+
     cluster.run_for(1.5)
     assert value(cluster, leader, b"k") == b"v"
 
 
 def test_retries_of_a_write_at_level_one_that_timed_out_take_effect_once(cluster):
     leader, follower, _ = leader_and_followers(cluster)
-    cluster.hang_disk(follower, 2.0)
+    cluster.hang_disk(follower, seconds=2.0)
     with pytest.raises(DeadlineExceeded):
         write(cluster, follower, b"k", b"v", ONE, idempotency_token=b"once", timeout_s=1.0)
+
     write(cluster, follower, b"k", b"v", ONE, idempotency_token=b"once")
     cluster.run_for(1.0)
     assert running(cluster, leader).machine.get(b"k").version == 1
@@ -101,7 +110,8 @@ def test_retries_of_a_write_at_level_one_that_timed_out_take_effect_once(cluster
 def test_leader_keeps_running_while_its_background_sync_hangs(cluster):
     leader, _, _ = leader_and_followers(cluster)
     durable = cluster.monitors[leader].journal.durable_index
-    cluster.hang_disk(leader, 4.0)
+    cluster.hang_disk(leader, seconds=4.0)
+
     write(cluster, leader, b"k", b"v")
     assert value(cluster, leader, b"k") == b"v"
     assert cluster.monitors[leader].journal.durable_index == durable
@@ -112,10 +122,12 @@ def test_member_that_cannot_dial_is_still_dialed(cluster):
     for other in others(follower):
         cluster.network.block_dialing(follower, other)
     cluster.run_for(8.0)
+
     assert running(cluster, leader).engine.peer(follower) is not None
     assert running(cluster, follower).engine.peer(leader) is None
     with pytest.raises(KvError):
         value(cluster, follower, b"k")
+
     cluster.network.heal_all()
     cluster.run_for(3.0)
     assert value(cluster, follower, b"k") is None
@@ -129,6 +141,7 @@ def test_follower_that_falls_behind_stays_in_contact_and_catches_up(cluster):
     cluster.run_for(2.0)
     assert running(cluster, follower).engine.leader == leader
     assert value(cluster, follower, b"k", ONE) is None
+
     cluster.network.catch_up(follower)
     cluster.run_for(0.3)
     assert value(cluster, follower, b"k", ONE) == b"v"

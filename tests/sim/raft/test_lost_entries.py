@@ -12,9 +12,9 @@ from kvstore.testing.cluster import silence_logs
 # n1 and n3 commit without n2. Then n1 dies and n3 forgets, so n2 and n3 elect a leader that has none of those entries.
 # The margins make this independent of the timing of messages.
 LOSING_ENTRIES = (
-    PlannedFault(2.0, 6.1, "kill", ("n2",)),
-    PlannedFault(2.0, 6.0, "old-copy", ("n3",)),
-    PlannedFault(5.9, 12.0, "kill", ("n1",)),
+    PlannedFault(at_s=2.0, until_s=6.1, kind="kill", nodes=("n2",)),
+    PlannedFault(at_s=2.0, until_s=6.0, kind="old-copy", nodes=("n3",)),
+    PlannedFault(at_s=5.9, until_s=12.0, kind="kill", nodes=("n1",)),
 )
 REPETITION_DELAY_S = 4.0
 
@@ -22,9 +22,12 @@ REPETITION_DELAY_S = 4.0
 def repeated_write(kind: str, faults: tuple[PlannedFault, ...]) -> Run:
     """n1 acknowledges three writes. The last is repeated at n2, where it arrives after a new election."""
     silence_logs()
-    write = Operation(1.0, kind, "k0", "n1", "quorum", None, 20, 8.0)
+    write = Operation(
+        pause_s=1.0, kind=kind, key="k0", node="n1", level="quorum", condition=None, size=20, timeout_s=8.0
+    )
     writes = (write, write._replace(pause_s=4.0), write._replace(pause_s=0.1, repeat_at="n2"))
-    simulation = Run(Schedule(1, False, ("n1", "n2", "n3"), (), faults, (writes,)))
+    schedule = Schedule(seed=1, tight=False, nodes=("n1", "n2", "n3"), spares=(), faults=faults, clients=(writes,))
+    simulation = Run(schedule)
     request = simulation.cluster.request
 
     async def delayed_request(name, call):
@@ -40,7 +43,9 @@ def repeated_write(kind: str, faults: tuple[PlannedFault, ...]) -> Run:
 def test_repetition_may_be_applied_anew_if_the_first_attempt_was_lost(kind):
     simulation = repeated_write(kind, LOSING_ENTRIES)
     assert simulation.execute().problem is None
+
     (lost,) = simulation.cluster.invariants.lost
+    # The value of the repeated write occurs once in the lost entries, and once in the new log.
     for entries in (lost.entries, simulation.cluster.invariants.committed):
         assert sum(b"0.2.xxxx" in command for command, _, _ in entries) == 1
 

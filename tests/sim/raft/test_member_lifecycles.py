@@ -113,6 +113,7 @@ def new_directory_sequences():
                 continue
             if arrive is replace_as_founders and (origin == "restored" or founders <= len(names)):
                 continue  # their settings describe another cluster, or no founder is left
+
             yield origin, founders, size, history, arrival, "log"
             yield origin, founders, size, history, arrival, "early_snapshot"
             if origin == "founded" and history != "unchanged":
@@ -146,13 +147,14 @@ def stored_state(cluster, name):
 
 def catch_up_steps(cluster, name):
     """Run until the cluster has settled, and yield each new `stored_state` of `name`."""
-    state, deadline_s = None, cluster.time.now + SETTLE_S_MAX
+    state = None
+    deadline_s = cluster.time.now + SETTLE_S_MAX
 
     def must_pause():
-        return cluster.error is not None or cluster.time.now > pause_s or stored_state(cluster, name) != state
+        return cluster.error is not None or cluster.time.now > pause_at_s or stored_state(cluster, name) != state
 
     while cluster.error is None and cluster.time.now < deadline_s and not cluster.is_settled():
-        pause_s = cluster.time.now + 0.05
+        pause_at_s = cluster.time.now + 0.05
         cluster.time.run(must_pause, deadline_s + 1.0)
         if stored_state(cluster, name) != state:
             state = stored_state(cluster, name)
@@ -184,6 +186,7 @@ def test_interrupted_member_catches_up_safely(origin, founders, size, history, a
             cluster.compact_logs()
         cluster.join(*NAMES[founders:size])
         cluster.settle()
+
         if leave:
             cluster.make_leader("n1")
             leave(cluster, *names)
@@ -196,6 +199,7 @@ def test_interrupted_member_catches_up_safely(origin, founders, size, history, a
             monkeypatch.setattr(limits, limit, 1)
         monkeypatch.setattr(limits, "SNAPSHOT_CHUNK_BYTES", 50)
         arrive(cluster, *names)
+
         steps = 0
         for state in catch_up_steps(cluster, names[-1]):
             steps += 1

@@ -50,16 +50,17 @@ def pause_removal(cluster, name, *, after, through=None):
         return cluster.run(removal)
 
     with patch.object(owner, after, paused_step):
-        removal = cluster.request(through or leader, lambda node: node.membership.remove(name, 60))
+        removal = cluster.request(through or leader, lambda node: node.membership.remove(name, timeout_s=60))
         run_until(cluster, paused.is_set)
     return finish
 
 
 def replace_with_stopped_learner(cluster, name):
     leader = cluster.leader()
-    cluster.run(cluster.request(leader, lambda node: node.membership.remove(name, 5)))
+    cluster.run(cluster.request(leader, lambda node: node.membership.remove(name, timeout_s=5)))
     cluster.wipe(name)
-    cluster.run(cluster.request(leader, lambda node: node.membership.add(name, str(cluster.peer_address(name)), 2)))
+    address = str(cluster.peer_address(name))
+    cluster.run(cluster.request(leader, lambda node: node.membership.add(name, address, timeout_s=2)))
 
 
 def start_and_await_promotion(cluster, name):
@@ -73,7 +74,7 @@ def voters(cluster):
 
 
 @pytest.mark.parametrize("step", ["_confirm_leadership", "_check_remaining_voters", "retire"])
-@pytest.mark.parametrize("is_forwarded", [False, True])
+@pytest.mark.parametrize("is_forwarded", [False, True], ids=["at the leader", "forwarded"])
 def test_delayed_removal_spares_the_successor(cluster, step, is_forwarded):
     _, follower, name = leader_and_followers(cluster)
     finish_removal = pause_removal(cluster, name, after=step, through=follower if is_forwarded else None)
@@ -86,7 +87,7 @@ def test_delayed_removal_spares_the_successor(cluster, step, is_forwarded):
     assert name in voters(cluster)
 
 
-@pytest.mark.parametrize("is_replaced", [False, True])
+@pytest.mark.parametrize("is_replaced", [False, True], ids=["same learner", "replaced learner"])
 def test_delayed_removal_of_an_unreachable_learner_loses_no_write(cluster, is_replaced):
     leader, _, name = leader_and_followers(cluster)
     replace_with_stopped_learner(cluster, name)

@@ -20,6 +20,7 @@ def test_restarted_node_is_ready_only_after_catching_up(cluster, missed):
     cluster.kill(follower)
     for number in range(missed):
         revision = write(cluster, leader, b"key/%d" % number, bytes(100)).revision
+
     cluster.start(follower)
     assert revision_when_ready(cluster, follower) == revision
     assert running(cluster, follower).compaction.installed_total == (missed > 10)

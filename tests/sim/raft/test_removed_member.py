@@ -59,9 +59,11 @@ def test_isolated_member_reports_neither_removal_nor_leader_change(cluster):
     _, follower, _ = leader_and_followers(cluster)
     node = running(cluster, follower)
     changes = node.engine.leader_changes_total
+
     isolate(cluster, follower)
     check_removal(cluster, follower)
     assert node.engine.leader is None
-    heal(cluster, 10.0)
+
+    heal(cluster, seconds=10.0)
     assert node.ready() is None
     assert node.engine.leader_changes_total == changes

@@ -30,8 +30,8 @@ def followers(cluster: SimCluster) -> list[str]:
 def replace(cluster: SimCluster, name: str) -> None:
     leader = cluster.leader()
     cluster.wipe(name)
-    cluster.run(cluster.call(leader, lambda node: node.membership.remove(name, 2.0, force=True)))
-    cluster.run(cluster.call(leader, lambda node: node.membership.add(name, f"{name}:{PORT}", 2.0)))
+    cluster.run(cluster.call(leader, lambda node: node.membership.remove(name, timeout_s=2.0, force=True)))
+    cluster.run(cluster.call(leader, lambda node: node.membership.add(name, f"{name}:{PORT}", timeout_s=2.0)))
     cluster.start(name)
     cluster.run_for(8.0)  # until the others know that the connection to its former host is dead
     assert name in cluster.node(leader).engine.configuration.voters
@@ -41,8 +41,9 @@ def assert_follows_replacement(cluster: SimCluster, absent: str) -> None:
     """Replace a member while `absent` is down, make that member the leader, and start `absent`."""
     replaced = next(name for name in followers(cluster) if name != absent)
     replace(cluster, replaced)
-    cluster.run(cluster.call(cluster.leader(), lambda node: node.membership.transfer(replaced, 2.0)))
+    cluster.run(cluster.call(cluster.leader(), lambda node: node.membership.transfer(replaced, timeout_s=2.0)))
     cluster.run_for(1.0)
+
     cluster.start(absent)
     cluster.run_for(8.0)
     assert cluster.node(absent).engine.leader == cluster.leader() == replaced
@@ -58,16 +59,20 @@ def test_member_that_missed_a_replacement_follows_the_new_member(cluster):
 def test_former_leader_with_an_uncommitted_configuration_follows_the_new_member(cluster):
     absent = cluster.leader()
     committed = cluster.node(absent).engine.configuration.index
+
     cluster.partition([absent], followers(cluster))
+    # These entries put the uncommitted configuration at a higher index than the replacement will have.
     for _ in range(20):
         cluster.request(absent, lambda node: node.write(commands.put(b"key", b"value"), timeout_s=5.0))
         cluster.run_for(0.005)
-    cluster.request(absent, lambda node: node.membership.add("n6", f"n6:{PORT}", 5.0))
+    cluster.request(absent, lambda node: node.membership.add("n6", f"n6:{PORT}", timeout_s=5.0))
     cluster.run_for(0.05)
     uncommitted = cluster.node(absent).engine.configuration.index
+
     cluster.kill(absent)
     cluster.run_for(5.0)
     cluster.network.heal_all()
+
     assert_follows_replacement(cluster, absent)
     assert committed < cluster.node(absent).engine.status().last_index < uncommitted
 
@@ -76,6 +81,7 @@ def test_former_directory_of_a_replaced_member_is_refused(cluster):
     replaced, *_ = followers(cluster)
     former = cluster.copy_disk(replaced)
     replace(cluster, replaced)
+
     cluster.kill(replaced)
     cluster.restore_disk(replaced, former)
     cluster.start(replaced)
@@ -90,19 +96,23 @@ def test_former_directory_of_a_replaced_member_is_refused(cluster):
 
 def test_connections_to_a_replaced_member_are_closed(cluster):
     """A node that stayed connected to the former data directory would count its votes as those of the new member."""
-    leader, (partitioned, replaced, *others) = cluster.leader(), followers(cluster)
+    leader = cluster.leader()
+    partitioned, replaced, *others = followers(cluster)
     cluster.partition([partitioned, replaced], [leader, *others, "new-host"])
     cluster.run_for(3.0)
-    cluster.run(cluster.call(leader, lambda node: node.membership.remove(replaced, 5.0, force=True)))
+
+    cluster.run(cluster.call(leader, lambda node: node.membership.remove(replaced, timeout_s=5.0, force=True)))
     cluster.run_for(2.0)
-    cluster.run(cluster.call(leader, lambda node: node.membership.add(replaced, f"new-host:{PORT}", 2.0)))
+    cluster.run(cluster.call(leader, lambda node: node.membership.add(replaced, f"new-host:{PORT}", timeout_s=2.0)))
     cluster.wiped.add(replaced)  # so that the new directory joins
     cluster.start_on("new-host", replaced, SimDisk())
     cluster.run_for(8.0)
+
     cluster.network.heal_all()
     cluster.run_for(8.0)
-    cluster.run(cluster.call(leader, lambda node: node.membership.transfer(partitioned, 2.0)))
+    cluster.run(cluster.call(leader, lambda node: node.membership.transfer(partitioned, timeout_s=2.0)))
     cluster.run_for(1.0)
+
     engine = cluster.node(partitioned).engine
     assert engine.peer(replaced).identity == cluster.node("new-host").membership.identity
     assert engine.status().match[replaced] == engine.status().last_index
@@ -113,9 +123,10 @@ def test_member_proves_its_identity_while_a_change_is_uncommitted(cluster):
     """A lagging node accepts a replacement only with this proof, and a pending change may need that node to commit."""
     leader = cluster.leader()
     node = cluster.node(leader)
-    before = node.membership.identity_position()
+    position = node.membership.identity_position()
+
     cluster.partition([leader], followers(cluster))
-    cluster.request(leader, lambda node: node.membership.add("n6", f"n6:{PORT}", 5.0))
+    cluster.request(leader, lambda node: node.membership.add("n6", f"n6:{PORT}", timeout_s=5.0))
     cluster.run_for(0.05)
     assert node.engine.configuration.index > node.engine.applied_index
-    assert node.membership.identity_position() == before
+    assert node.membership.identity_position() == position

@@ -20,7 +20,7 @@ def reset_links(cluster, *names):
     ("size", "down", "round_trip_s", "whose"),
     long_except(
         product([3, 5], [0, 1], [0.002, 0.02, 0.05, 0.1], ["follower", "leader", "all"]),
-        [(3, 0, 0.1, "follower"), (3, 1, 0.1, "follower"), (5, 0, 0.02, "leader")],
+        default=[(3, 0, 0.1, "follower"), (3, 1, 0.1, "follower"), (5, 0, 0.02, "leader")],
     ),
 )
 def test_reset_fails_no_request_and_causes_no_election(size, down, round_trip_s, whose):
@@ -31,11 +31,13 @@ def test_reset_fails_no_request_and_causes_no_election(size, down, round_trip_s,
             cluster.kill(cluster.voters[-1])
             cluster.run_for(0.5)
 
-        kinds = list(product([leader, follower], ["put", "get"], [ONE, QUORUM] if down else [ONE, QUORUM, ALL]))
+        affected = {"follower": [follower], "leader": [leader], "all": cluster.voters}[whose]
+        levels = [ONE, QUORUM] if down else [ONE, QUORUM, ALL]
+        kinds = list(product([leader, follower], ["put", "get"], levels))
         requests = []
         for step in range(12):
             if step == 4:
-                reset_links(cluster, *{"follower": [follower], "leader": [leader], "all": cluster.voters}[whose])
+                reset_links(cluster, *affected)
             requests += [(kind, cluster.tasks.start(cluster.try_request(*kind, timeout_s=5.0))) for kind in kinds]
             cluster.run_for(max(0.7 * round_trip_s, 0.01))
             assert cluster.node(follower).ready() is None
@@ -47,7 +49,7 @@ def test_reset_fails_no_request_and_causes_no_election(size, down, round_trip_s,
 
 @pytest.fixture
 def cluster():
-    with closing(LinkedCluster(3)) as cluster:
+    with closing(LinkedCluster(size=3)) as cluster:
         yield cluster
 
 
@@ -61,6 +63,7 @@ def test_killed_majority_is_reported_at_once(cluster):
     leader, follower, survivor = cluster.voters
     cluster.kill(leader)
     cluster.kill(follower)
+
     error_type, took_s = timed_error(cluster, survivor, "get", QUORUM)
     assert error_type is NoQuorum
     assert took_s < 0.15
@@ -117,6 +120,7 @@ def test_silent_voter_stays_unreachable_when_its_connection_ends(cluster):
     leader, follower, _ = cluster.voters
     cluster.cut(leader, follower)
     cluster.run_for(1.0)
+
     reset_links(cluster, follower)
     cluster.run_for(0.01)
     assert cluster.node(leader).unreachable() == [follower]
@@ -142,21 +146,22 @@ def test_transfer_waits_for_the_redial_of_its_target(cluster):
 
 
 @pytest.mark.parametrize("seed", long_after(2, range(10)))
-@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("restarts", [False, True], ids=["stays down", "restarts"])
 def test_followers_give_up_a_killed_leader_before_the_election_timeout(seed, restarts):
-    with closing(LinkedCluster(3, seed=seed, round_trip_s=0.02)) as cluster:
+    with closing(LinkedCluster(size=3, seed=seed, round_trip_s=0.02)) as cluster:
         leader, *followers = cluster.voters
         killed_s = cluster.time.now
         cluster.kill(leader)
         if restarts:
             cluster.start(leader)
+
         run_until(cluster, lambda: all(cluster.node(name).engine.leader != leader for name in followers))
         assert cluster.time.now - killed_s < 2 * cluster.settings.heartbeat_s + 0.07  # with a redial and a handshake
 
 
 @pytest.mark.parametrize("seed", long_after(1, range(10)))
 def test_killed_leader_is_replaced_like_a_silent_one_if_the_redials_hang(seed):
-    with closing(LinkedCluster(3, seed=seed)) as cluster:
+    with closing(LinkedCluster(size=3, seed=seed)) as cluster:
         leader, *followers = cluster.voters
         cluster.kill(leader)
         cluster.network.powered_off.add(leader)  # as when its address ends with its container
@@ -168,7 +173,7 @@ def test_killed_leader_is_replaced_like_a_silent_one_if_the_redials_hang(seed):
 
 
 def test_writes_outlast_a_hanging_redial_with_long_election_timeouts():
-    with closing(LinkedCluster(3, heartbeat_s=0.2, election_s_min=2.0, election_s_max=3.0)) as cluster:
+    with closing(LinkedCluster(size=3, heartbeat_s=0.2, election_s_min=2.0, election_s_max=3.0)) as cluster:
         leader, follower, _ = cluster.voters
         in_flight = start_write(cluster, follower, b"a", b"v", timeout_s=5.0)
         cluster.run_for(0.003)
@@ -202,7 +207,7 @@ def test_reset_fails_no_write_at_all_with_a_short_timeout(cluster):
     assert cluster.run(cluster.try_request(leader, "put", ALL, timeout_s=0.5)) is None
 
 
-@pytest.mark.parametrize("is_voter_stalled", [False, True])
+@pytest.mark.parametrize("is_voter_stalled", [False, True], ids=["healthy voter", "stalled voter"])
 def test_level_all_is_checked_again_after_a_lost_response(cluster, is_voter_stalled):
     leader, follower, other = cluster.voters
     machine = cluster.node(leader).machine
@@ -211,7 +216,7 @@ def test_level_all_is_checked_again_after_a_lost_response(cluster, is_voter_stal
     revision = machine.revision
 
     if is_voter_stalled:
-        cluster.hang_disk(other, 60)
+        cluster.hang_disk(other, seconds=60)
     cluster.network.reset(follower, leader)
     cluster.run_for(2.2)
 
@@ -224,7 +229,7 @@ def test_level_all_is_checked_again_after_a_lost_response(cluster, is_voter_stal
 
 def test_lost_write_at_all_is_sent_again_without_waiting_for_a_stalled_voter(cluster):
     leader, follower, other = cluster.voters
-    cluster.hang_disk(other, 1.0)
+    cluster.hang_disk(other, seconds=1.0)
     cluster.network.block(follower, leader)
     put = start_write(cluster, follower, b"k", b"v", ALL, timeout_s=5.0)
     cluster.run_for(0.02)
@@ -245,7 +250,7 @@ def test_refused_write_at_all_waits_for_no_voter_after_a_lost_response(cluster):
     put = start_write(cluster, follower, b"k", b"v", ALL, condition=99, timeout_s=5.0)
     run_until(cluster, lambda: engine.status().commit_index > commit_index)
 
-    cluster.hang_disk(other, 60)
+    cluster.hang_disk(other, seconds=60)
     cluster.network.reset(follower, leader)
     cluster.run_for(0.2)
     assert isinstance(put.exception(), PreconditionFailed)
@@ -268,6 +273,7 @@ def test_handshakes_alone_keep_no_leader_in_office(cluster):
     leader, *followers = cluster.voters
     engine = cluster.node(leader).engine
     cluster.cut(leader, *followers)
+
     for _ in range(7):
         cluster.run_for(0.1)
         engine.peer_connected(engine.peer(followers[0]))

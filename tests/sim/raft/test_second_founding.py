@@ -16,7 +16,7 @@ EMPTIED = ("n1", "n2")
 
 @pytest.fixture
 def cluster():
-    with closing(ChangingCluster(3, bootstrap_incomplete=True)) as cluster:
+    with closing(ChangingCluster(founders=3, bootstrap_incomplete=True)) as cluster:
         yield cluster
 
 
@@ -34,6 +34,7 @@ def found_twice(cluster, *, first_writes, second_writes):
     for _ in range(first_writes):
         cluster.write()
     cluster.run_for(0.5)
+
     cluster.partition(["n3"], EMPTIED)
     restart_empty(cluster)
     cluster.invariants = Invariants()  # the second log is unrelated to the first
@@ -54,20 +55,21 @@ def assert_no_election(cluster, survivor):
 
 
 @pytest.mark.parametrize("delay_s", [0.0, 1.0])
-@pytest.mark.parametrize("is_restored", [False, True])
+@pytest.mark.parametrize("is_restored", [False, True], ids=["founded", "restored"])
 def test_reachable_member_prevents_a_second_founding(cluster, tmp_path, is_restored, delay_s):
     if is_restored:  # its cluster id is then not the one that the founders compute
         cluster.restore_founders(tmp_path / "backup")
     cluster.found()
     cluster.run_for(0.5)
+
     cluster.pause("n3")
     restart_empty(cluster)
     cluster.run_for(delay_s)
     cluster.resume("n3")
-    assert_no_election(cluster, "n3")
+    assert_no_election(cluster, survivor="n3")
 
     cluster.kill("n3")
-    assert_no_election(cluster, "n3")
+    assert_no_election(cluster, survivor="n3")
 
 
 def test_emptied_founder_that_meets_a_member_late_waits_and_is_not_removed(cluster):
@@ -76,6 +78,7 @@ def test_emptied_founder_that_meets_a_member_late_waits_and_is_not_removed(clust
     restart_empty(cluster)
     cluster.kill("n2")
     cluster.run_for(3.0)
+
     cluster.start("n3")
     cluster.run_for(1.0)
     assert "waits for n3" in cluster.node("n1").ready()
@@ -85,9 +88,10 @@ def test_member_that_was_added_later_prevents_a_second_founding(cluster):
     cluster.found()
     cluster.join("n4")
     cluster.settle()
+
     cluster.kill("n3")
     restart_empty(cluster)
-    assert_no_election(cluster, "n4")
+    assert_no_election(cluster, survivor="n4")
 
 
 @pytest.mark.parametrize(("first_writes", "second_writes"), [(1, 20), (20, 1)])
@@ -95,6 +99,7 @@ def test_members_of_two_foundings_leave_each_other_alone(cluster, first_writes, 
     found_twice(cluster, first_writes=first_writes, second_writes=second_writes)
     survivor = cluster.node("n3")
     before = survivor.engine.term, survivor.machine.digest
+
     cluster.network.heal_all()
     cluster.run_for(6.0)
     assert (survivor.engine.term, survivor.machine.digest) == before
@@ -106,12 +111,17 @@ def test_members_of_two_foundings_leave_each_other_alone(cluster, first_writes, 
     assert [cluster.node(name).fence.reason for name in cluster.processes] == [None, None]
 
 
-@pytest.mark.parametrize("lineage", [None, Lineage("c", 0), Lineage("c", 1)])
+@pytest.mark.parametrize(
+    "lineage",
+    [None, Lineage("c", began_ms=0), Lineage("c", began_ms=1)],
+    ids=["no lineage", "unrecorded founding", "other founding"],
+)
 def test_removal_that_an_older_version_reports_for_another_founding_is_ignored(cluster, lineage):
     cluster.found()
     cluster.partition(["n3"], EMPTIED)
     cluster.run_for(1.0)
-    cluster.node("n3").peer_reports_unlisted(1_000, lineage)
+
+    cluster.node("n3").peer_reports_unlisted(index=1_000, lineage=lineage)
     assert not cluster.node("n3").fence.removed
 
 
@@ -120,7 +130,7 @@ def test_leader_refutes_a_report_that_could_not_be_checked(cluster):
     cluster.found()
 
     async def report(node):
-        node.peer_reports_unlisted(1_000, None)
+        node.peer_reports_unlisted(index=1_000, lineage=None)
 
     cluster.partition(["n3"], EMPTIED)
     cluster.run_for(1.0)

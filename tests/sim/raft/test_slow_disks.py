@@ -15,10 +15,11 @@ def slow_down(cluster, sync_s, names=NODES):
 
 
 @pytest.mark.parametrize("level", [ONE, QUORUM, ALL])
-@pytest.mark.parametrize("sync_s", long_except([0.1, 0.35, 1.0], [0.35]))
+@pytest.mark.parametrize("sync_s", long_except([0.1, 0.35, 1.0], default=[0.35]))
 def test_slow_disks_cause_no_election_during_writes(cluster, sync_s, level):
     elections = cluster.invariants.elections_total
     slow_down(cluster, sync_s)
+
     write(cluster, cluster.leader(), b"k", b"first", timeout_s=10.0)
     for number in range(15):
         write(cluster, NODES[number % 3], b"k", b"%d" % number, level, timeout_s=8 * sync_s + 1)
@@ -30,6 +31,7 @@ def test_a_leader_is_elected_on_slow_disks(cluster, sync_s):
     slow_down(cluster, sync_s)
     former = cluster.leader()
     term = running(cluster, former).engine.term
+
     cluster.kill(former)
     cluster.run_for(8 * sync_s + 1)
     write(cluster, others(former)[0], b"k", b"v", timeout_s=8 * sync_s)
@@ -37,15 +39,16 @@ def test_a_leader_is_elected_on_slow_disks(cluster, sync_s):
 
 
 @pytest.mark.parametrize(
-    ("size", "slow_count"), long_except([(3, 1), (3, 2), (5, 2), (5, 4), (7, 6)], [(3, 1), (3, 2), (5, 4)])
+    ("size", "slow_count"), long_except([(3, 1), (3, 2), (5, 2), (5, 4), (7, 6)], default=[(3, 1), (3, 2), (5, 4)])
 )
-@pytest.mark.parametrize("sync_s", long_except([0.7, 5.5], [0.7]))
+@pytest.mark.parametrize("sync_s", long_except([0.7, 5.5], default=[0.7]))
 def test_slow_followers_only_make_a_failover_slower(size, slow_count, sync_s):
     with closing(SimCluster([f"n{number}" for number in range(size)], seed=1)) as cluster:
         cluster.start_all()
         cluster.run_for(2.0)
         former = cluster.leader()
         slow_down(cluster, sync_s, [name for name in cluster.names if name != former][:slow_count])
+
         cluster.kill(former)
         cluster.run_for(2 * sync_s + 1)
         assert cluster.leader() is not None
@@ -59,6 +62,7 @@ def test_rival_candidates_wait_for_the_votes_of_slow_disks(sync_s):
         cluster.start_all()
         cluster.run_for(2.0)
         slow_down(cluster, sync_s, cluster.names)
+
         running(cluster, cluster.leader()).engine.step_down_for("an unreachable successor")
         cluster.run_for(2 * sync_s + 1)
         assert cluster.leader() is not None
@@ -66,7 +70,8 @@ def test_rival_candidates_wait_for_the_votes_of_slow_disks(sync_s):
 
 def test_nodes_stay_ready_during_an_election_on_slow_disks(cluster):
     former = cluster.leader()
-    slow_down(cluster, 1.2)
+    slow_down(cluster, sync_s=1.2)
+
     cluster.kill(former)
     for _ in range(30):
         cluster.run_for(0.1)
@@ -76,8 +81,9 @@ def test_nodes_stay_ready_during_an_election_on_slow_disks(cluster):
 def test_transfer_does_not_wait_for_the_hung_disk_of_the_leader(cluster):
     leader = cluster.leader()
     target, _ = others(leader)
-    cluster.hang_disk(leader, 30.0)
+    cluster.hang_disk(leader, seconds=30.0)
     write(cluster, leader, b"k", b"v")
+
     cluster.run(cluster.call(leader, lambda node: node.transfer_leader(target, timeout_s=0.2)))
     assert cluster.leader() == target
     write(cluster, target, b"k", b"new", timeout_s=0.2)
@@ -86,9 +92,10 @@ def test_transfer_does_not_wait_for_the_hung_disk_of_the_leader(cluster):
 def test_transfer_succeeds_on_slow_disks(cluster):
     leader = cluster.leader()
     target, _ = others(leader)
-    slow_down(cluster, 0.7)
+    slow_down(cluster, sync_s=0.7)
     write(cluster, leader, b"k", b"v")
-    cluster.run(cluster.call(leader, lambda node: node.membership.transfer(target, 5.0)))
+
+    cluster.run(cluster.call(leader, lambda node: node.membership.transfer(target, timeout_s=5.0)))
     cluster.run_for(1.0)
     assert cluster.leader() == target
 
@@ -96,17 +103,21 @@ def test_transfer_succeeds_on_slow_disks(cluster):
 def test_follower_with_a_hung_disk_is_not_blocked_by_a_snapshot(cluster):
     leader = cluster.leader()
     hung, other = others(leader)
-    cluster.hang_disk(hung, 12.0)
+    cluster.hang_disk(hung, seconds=12.0)
     write(cluster, leader, b"k", b"v")
     cluster.run_for(0.1)
+
+    # It misses so many writes that it needs a snapshot.
     cluster.partition([hung], [leader, other])
     cluster.run_for(6.0)
     for _ in range(40):
         write(cluster, leader, b"k", bytes(1_000))
+
     cluster.network.heal_all()
     cluster.run_for(4.0)
     assert running(cluster, leader).trace.counts["snapshot_refused"]
     assert cluster.processes[hung].loop.blocked_until < cluster.time.now
+
     cluster.run_for(3.0 + limits.SNAPSHOT_RETRY_S_MIN)
     write(cluster, hung, b"k", b"v", ALL)
 
@@ -114,18 +125,21 @@ def test_follower_with_a_hung_disk_is_not_blocked_by_a_snapshot(cluster):
 def test_replies_that_wait_for_a_hung_disk_are_bounded(cluster, monkeypatch):
     monkeypatch.setattr("kvstore.raft.context.HELD_MESSAGES_MAX", 10)
     former = cluster.leader()
-    cluster.hang_disk(former, 7.0)
+    cluster.hang_disk(former, seconds=7.0)
+
     write(cluster, former, b"k", b"v")
     cluster.run_for(6.0)
     assert len(running(cluster, former).engine._context.held) == 10
+
     cluster.run_for(2.0)
     write(cluster, former, b"k", b"v", ALL)
 
 
 def test_a_leader_with_a_fast_disk_keeps_followers_with_slow_ones(cluster):
-    slow_down(cluster, 0.5, others(cluster.leader()))
+    slow_down(cluster, sync_s=0.5, names=others(cluster.leader()))
     start_write(cluster, cluster.leader(), b"k", b"first")
     cluster.run_for(5.0)
+
     elections = cluster.invariants.elections_total
     for number in range(10):
         write(cluster, NODES[number % 3], b"k", b"v", timeout_s=5.0)
@@ -134,10 +148,11 @@ def test_a_leader_with_a_fast_disk_keeps_followers_with_slow_ones(cluster):
 
 @pytest.mark.parametrize("level", [ONE, QUORUM])
 def test_a_read_does_not_wait_for_the_sync_of_a_write(cluster, level):
-    slow_down(cluster, 0.35)
+    slow_down(cluster, sync_s=0.35)
     for name in NODES:
         write(cluster, name, b"k", b"old", level, timeout_s=5.0)
     cluster.run_for(3.0)
+
     pending = start_write(cluster, cluster.leader(), b"k", b"new", level)
     cluster.run_for(0.05)
     assert value(cluster, cluster.leader(), b"k", timeout_s=0.1) == b"old"
@@ -145,10 +160,12 @@ def test_a_read_does_not_wait_for_the_sync_of_a_write(cluster, level):
 
 
 def test_failover_is_fast_again_as_soon_as_the_disks_recover(cluster):
-    slow_down(cluster, 1.0)
+    slow_down(cluster, sync_s=1.0)
     write(cluster, "n1", b"k", b"slow", ALL, timeout_s=10.0)
-    slow_down(cluster, 0.0)
+
+    slow_down(cluster, sync_s=0.0)
     cluster.run_for(1.0)
+
     former = cluster.leader()
     cluster.power_off(former)
     cluster.run_for(1.2)
@@ -158,14 +175,18 @@ def test_failover_is_fast_again_as_soon_as_the_disks_recover(cluster):
 @pytest.mark.parametrize("level", [ONE, QUORUM, ALL])
 def test_new_segments_never_block_the_leader(cluster, level):
     leader = cluster.leader()
-    journal, loop = cluster.monitors[leader].journal, cluster.processes[leader].loop
+    journal = cluster.monitors[leader].journal
+    loop = cluster.processes[leader].loop
     cluster.run_for(1.0)
-    slow_down(cluster, 0.8, [leader])
-    began, first = cluster.time.now, journal.segments[-1].sequence
-    while journal.segments[-1].sequence < first + 2:
+    slow_down(cluster, sync_s=0.8, names=[leader])
+
+    began_s = cluster.time.now
+    first_segment = journal.segments[-1].sequence
+    while journal.segments[-1].sequence < first_segment + 2:
         write(cluster, leader, b"k", bytes(SIM_SEGMENT_BYTES // 8), level, timeout_s=10.0)
         cluster.run_for(0.5)
-    assert loop.blocked_until <= began
+
+    assert loop.blocked_until <= began_s
     assert cluster.leader() == leader
 
 
@@ -173,12 +194,14 @@ def test_a_vote_on_a_hung_disk_neither_blocks_the_node_nor_counts(cluster):
     leader = cluster.leader()
     hung, _ = others(leader)
     write(cluster, leader, b"k", b"v", ALL)
-    cluster.hang_disk(hung, 3.0)
+
+    cluster.hang_disk(hung, seconds=3.0)
     cluster.kill(leader)
     cluster.run_for(2.0)
     assert not cluster.monitors[hung].journal.is_term_durable
     assert cluster.processes[hung].loop.blocked_until < cluster.time.now
     assert not any(running(cluster, name).engine.leads for name in others(leader))
+
     cluster.run_for(6.0)
     write(cluster, hung, b"k", b"v", timeout_s=5.0)
 
@@ -188,4 +211,4 @@ def test_simulator_notices_a_sync_on_the_event_loop_of_a_leader(cluster):
     cluster.processes[leader].loop.call_soon(cluster.disks[leader].sync_dir, "/")
     with pytest.raises(NodeFailed, match="synced on its event loop"):
         cluster.run_for(0.1)
-    cluster.error = None
+    cluster.error = None  # it was expected

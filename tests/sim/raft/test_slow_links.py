@@ -28,7 +28,8 @@ RANDOM_BYTES = random.Random(0).randbytes(4 << 20)  # does not compress
 
 
 def incompressible_bytes(number, size):
-    return RANDOM_BYTES[number * size % (len(RANDOM_BYTES) - size) :][:size]
+    start = number * size % (len(RANDOM_BYTES) - size)
+    return RANDOM_BYTES[start : start + size]
 
 
 @pytest.fixture
@@ -57,7 +58,7 @@ def election_counters(cluster):
 def write_bulk(cluster, via, size):
     count = 800_000 // size
     writes = [
-        start_write(cluster, via, b"k%d" % number, incompressible_bytes(number, size), timeout_s=30.0)
+        start_write(cluster, via, b"k%d" % number, incompressible_bytes(number, size=size), timeout_s=30.0)
         for number in range(count)
     ]
     cluster.run(asyncio.gather(*writes, return_exceptions=True))
@@ -71,6 +72,7 @@ def test_bulk_writes_keep_the_leader(cluster, via, size):
     cluster.kill(nodes[2])  # so that the leader depends on the follower that forwards
     slow_down(cluster)
     before = [running(cluster, name).trace.counts["role"] for name in nodes[:2]]
+
     assert write_bulk(cluster, nodes[via], size) == []
     assert [running(cluster, name).trace.counts["role"] for name in nodes[:2]] == before
 
@@ -79,20 +81,23 @@ def test_bulk_writes_depose_the_leader_without_keepalives(cluster, monkeypatch):
     monkeypatch.setattr(limits, "KEEPALIVE_EVERY_BYTES", 1 << 30)
     slow_down(cluster)
     before = election_counters(cluster)
-    write_bulk(cluster, cluster.leader(), 200_000)
+
+    write_bulk(cluster, cluster.leader(), size=200_000)
     assert election_counters(cluster) != before
 
 
 def send_response(cluster, source, target, size):
     engine = running(cluster, source).engine
-    cluster.processes[source].loop.call_soon(engine.send, target, Return(0, [incompressible_bytes(0, size)], None))
+    response = Return(id=0, body=[incompressible_bytes(0, size=size)], error=None)
+    cluster.processes[source].loop.call_soon(engine.send, target, response)
 
 
 def test_a_large_response_to_a_follower_keeps_the_leader(cluster):
     leader, follower, _ = leader_and_followers(cluster)
     slow_down(cluster)
     before = election_counters(cluster)
-    send_response(cluster, leader, follower, 500_000)
+
+    send_response(cluster, leader, follower, size=500_000)
     cluster.run_for(2.0)
     assert election_counters(cluster) == before
 
@@ -104,8 +109,9 @@ def test_bulk_data_of_a_former_leader_prevents_no_election(cluster, monkeypatch)
     monkeypatch.setattr(engine._elections, "run_pre_vote_if_due", engine._core.postpone_election)  # it never campaigns
     engine._core.resign()
     cluster.run_for(0.06)
+
     for name in others(former):
-        send_response(cluster, former, name, 1_000_000)
+        send_response(cluster, former, name, size=1_000_000)
     cluster.run_for(1.5)
     assert cluster.leader() in others(former)
 
@@ -113,8 +119,9 @@ def test_bulk_data_of_a_former_leader_prevents_no_election(cluster, monkeypatch)
 def test_keepalives_neither_confirm_reads_nor_reduce_staleness(cluster):
     leader = cluster.leader()
     slow_down(cluster)
-    start_write(cluster, leader, b"k", incompressible_bytes(0, 600_000), timeout_s=30.0)
+    start_write(cluster, leader, b"k", incompressible_bytes(0, size=600_000), timeout_s=30.0)
     cluster.run_for(0.1)
+
     with pytest.raises(DeadlineExceeded):
         read(cluster, leader, b"other", QUORUM, timeout_s=1.0)
     assert cluster.leader() == leader
@@ -124,8 +131,9 @@ def test_keepalives_neither_confirm_reads_nor_reduce_staleness(cluster):
 def test_member_is_reachable_while_its_response_waits_behind_entries(cluster):
     leader, _, frozen = leader_and_followers(cluster)
     slow_down(cluster)
-    start_write(cluster, leader, b"k", incompressible_bytes(0, 600_000), timeout_s=30.0)
+    start_write(cluster, leader, b"k", incompressible_bytes(0, size=600_000), timeout_s=30.0)
     cluster.run_for(0.1)
+
     cluster.pause(frozen)
     view = cluster.run(cluster.call(leader, Node.cluster))
     assert [member.name for member in view.members if not member.reachable] == [frozen]
@@ -136,8 +144,9 @@ def rejoin_lagging_member(cluster):
     leader, member, _ = leader_and_followers(cluster)
     cluster.kill(member)
     for number in range(20):
-        write(cluster, leader, b"k%d" % number, incompressible_bytes(number, 30_000))
+        write(cluster, leader, b"k%d" % number, incompressible_bytes(number, size=30_000))
     cluster.run_for(1.5)
+
     slow_down(cluster, [leader])
     cluster.start(member)
     return leader, member
@@ -149,7 +158,7 @@ def write_steadily(cluster, leader, seconds):
     That is half of the bandwidth available to each of two followers.
     """
     for number in range(int(seconds * 10)):
-        start_write(cluster, leader, b"hot", incompressible_bytes(number, 10_000), timeout_s=30.0)
+        start_write(cluster, leader, b"hot", incompressible_bytes(number, size=10_000), timeout_s=30.0)
         cluster.run_for(0.1)
 
 
@@ -166,12 +175,13 @@ def catch_up_progress(cluster, member, via):
 @pytest.mark.usefixtures("small_chunks")
 def test_returning_member_needs_one_snapshot_under_steady_writes(cluster):
     leader, member = rejoin_lagging_member(cluster)
-    write_steadily(cluster, leader, 1.0)
+    write_steadily(cluster, leader, seconds=1.0)
     early = catch_up_progress(cluster, member, via=others(leader, member)[0])
-    write_steadily(cluster, leader, 0.3)
+    write_steadily(cluster, leader, seconds=0.3)
     later = catch_up_progress(cluster, member, via=leader)
     assert 0 < early["snapshot_received_bytes"] < later["snapshot_received_bytes"] < later["snapshot_bytes"]
-    write_steadily(cluster, leader, 9.0)
+
+    write_steadily(cluster, leader, seconds=9.0)
     node = running(cluster, leader)
     assert node.trace.counts["snapshot_sending"] == 1
     assert node.engine.applied_index - running(cluster, member).engine.applied_index < 3
@@ -183,7 +193,7 @@ def test_returning_member_needs_one_snapshot_under_steady_writes(cluster):
 def test_member_that_cannot_catch_up_is_reported_with_its_snapshot_count(cluster, monkeypatch):
     monkeypatch.setattr("kvstore.raft.compaction.CATCH_UP_LOG_SNAPSHOT_INTERVALS", -100)  # no log is kept
     leader, member = rejoin_lagging_member(cluster)
-    write_steadily(cluster, leader, 6.0)
+    write_steadily(cluster, leader, seconds=6.0)
     assert running(cluster, leader).engine.backlogs()[member].snapshots_installed >= 1
 
 
@@ -192,16 +202,18 @@ def test_the_log_for_a_frozen_member_is_kept_within_a_bound(cluster):
     leader, member = rejoin_lagging_member(cluster)
     cluster.run_for(0.7)
     node = running(cluster, leader)
-    bound = node.engine.backlogs()[member].snapshot_bytes + 4 * cluster.settings.snapshot_log_bytes
+    bound_bytes = node.engine.backlogs()[member].snapshot_bytes + 4 * cluster.settings.snapshot_log_bytes
+
     cluster.pause(member)
     cluster.network.bytes_per_s.clear()
-    sizes = []
+    log_sizes = []
     for _ in range(36):
         write(cluster, leader, b"k", bytes(50_000), timeout_s=5.0)  # compresses, so the snapshot does not grow
         cluster.run_for(0.1)
-        sizes.append(node._journal.bytes_since(0))
-    assert bound * 0.8 < max(sizes) < bound * 1.5
-    assert node._journal.bytes_since(0) < bound / 3
+        log_sizes.append(node._journal.bytes_since(0))
+
+    assert bound_bytes * 0.8 < max(log_sizes) < bound_bytes * 1.5
+    assert node._journal.bytes_since(0) < bound_bytes / 3
 
 
 @pytest.mark.usefixtures("small_chunks")
@@ -210,6 +222,7 @@ def test_snapshot_for_a_dead_member_is_closed(cluster):
     cluster.run_for(0.7)
     engine = running(cluster, leader).engine
     assert member in engine.backlogs()
+
     cluster.kill(member)
     cluster.run_for(0.5)
     assert engine.backlogs() == {}

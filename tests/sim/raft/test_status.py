@@ -16,12 +16,14 @@ def members(cluster, name):
 
 
 def last_event(node, kind):
-    return [event for event in map(json.loads, node.trace.lines(0, 1_000).splitlines()) if event["event"] == kind][-1]
+    events = map(json.loads, node.trace.lines(since=0, limit=1_000).splitlines())
+    return [event for event in events if event["event"] == kind][-1]
 
 
 def test_healthy_members_report_the_same_progress(cluster):
     leader = cluster.leader()
     write(cluster, leader, b"k", b"v", ALL)
+
     machine = running(cluster, leader).machine
     for name, member in members(cluster, leader).items():
         assert member.role == ("leader" if name == leader else "follower")
@@ -35,9 +37,11 @@ def test_isolated_member_reports_its_pending_writes_and_nothing_about_its_peers(
     isolate(cluster, "n1")
     node = running(cluster, "n1")
     assert node.oldest_hint_age_s == 0
+
     write_one(cluster, "n1", b"k", b"v")
     cluster.run_for(4.0)
     assert node.oldest_hint_age_s == pytest.approx(4.0, abs=0.2)
+
     own, *peers = members(cluster, "n1").values()
     assert (own.ready, own.not_ready, own.intents_pending) == (False, node.ready(), 1)
     for peer in peers:
@@ -70,6 +74,7 @@ def test_alarm_about_a_duplicate_process_ends_some_time_after_the_last_refusal(c
         node.peer_runs_twice("n2", "two processes")
         cluster.run_for(0.6 * limits.PEER_SILENCE_S_MAX)
         assert (list(node.alarms), node.ready()) == ([("runs_twice", "n2", "two processes")], None)
+
     cluster.run_for(0.6 * limits.PEER_SILENCE_S_MAX)
     assert not node.alarms
 
@@ -79,11 +84,12 @@ def test_refused_process_serves_again_only_when_the_same_peer_accepts_it(cluster
     node.peer_refuses_start("n2", "a newer process runs")
     node.peer_connected(node.engine.peer("n3"))
     assert (node.ready(), len(node.alarms)) == ("a newer process runs", 1)
+
     node.peer_connected(node.engine.peer("n2"))
     assert (node.ready(), len(node.alarms)) == (None, 0)
 
 
-@pytest.mark.parametrize("is_leader", [True, False])
+@pytest.mark.parametrize("is_leader", [True, False], ids=["leader", "follower"])
 def test_closed_node_leaves_no_task_running(cluster, is_leader):
     leader, follower, _ = leader_and_followers(cluster)
     name = leader if is_leader else follower
