@@ -82,7 +82,7 @@ class Application:
         self.starts = 0
         self._events, self._read_bytes = [], 0
 
-    def _spawn(self, words, log):
+    def spawn(self, words, log):
         options = {"env": self.environment, "cwd": self.folder, "stdin": self.stdin, "start_new_session": True}
         with (self.folder / log).open("a") as output:
             return subprocess.Popen([self.programs / words[0], *words[1:]], stdout=output, stderr=output, **options)
@@ -91,13 +91,13 @@ class Application:
         return (self.folder / f"{name}.log").read_text()
 
     def produce(self, *arguments):
-        self.producer = self._spawn(["python", APPS / f"{self.library}_app.py", *map(str, arguments)], "producer.log")
+        self.producer = self.spawn(["python", APPS / f"{self.library}_app.py", *map(str, arguments)], "producer.log")
 
     def supervise(self, command=None):
         """Start the worker if it does not run."""
         if self.worker is None or self.worker.poll() is not None:
             self.kill_worker()
-            self.worker = self._spawn((command or WORKERS[self.library]).format(url=self.url).split(), "worker.log")
+            self.worker = self.spawn((command or WORKERS[self.library]).format(url=self.url).split(), "worker.log")
             self.starts += 1
 
     def hang(self, place):

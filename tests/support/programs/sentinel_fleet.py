@@ -53,7 +53,7 @@ class SentinelApplication(Application):
             program = ["/usr/bin/env", "node", APPS / "node_app.cjs", "ioredis_client.cjs"]
         else:
             program = ["python", APPS / f"{self.library}_app.py"]
-        self.producer = self._spawn([*program, *map(str, arguments)], "producer.log")
+        self.producer = self.spawn([*program, *map(str, arguments)], "producer.log")
 
     def supervise(self, command=None):
         if WORKERS[self.library] is not None:
@@ -116,7 +116,7 @@ class OtherLanguageApplication(SentinelApplication):
         return ["ruby", APPS / "sidekiq_app.rb"]
 
     def produce(self, *arguments):
-        self.producer = self._spawn(["/usr/bin/env", *self._command, *map(str, arguments)], "producer.log")
+        self.producer = self.spawn(["/usr/bin/env", *self._command, *map(str, arguments)], "producer.log")
 
     def supervise(self, command=None):
         if self.library == "sidekiq":

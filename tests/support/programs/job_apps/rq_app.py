@@ -6,7 +6,7 @@ queue = Queue(connection=Redis.from_url(ledger.URL))
 
 
 def enqueue(number):
-    return queue.enqueue(ledger.work, number, retry=Retry(max=10), job_timeout=30)
+    return queue.enqueue(ledger.work, number, retry=Retry(max=10), job_timeout=ledger.RQ_TIMEOUT_S)
 
 
 if __name__ == "__main__":

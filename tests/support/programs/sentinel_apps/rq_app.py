@@ -10,7 +10,7 @@ queue = Queue(connection=connect(db=2))
 def enqueue(number):
     if not number % 10:
         queue.enqueue_in(timedelta(seconds=1), ledger.note, "scheduled", 0)
-    return queue.enqueue(ledger.work, number, retry=Retry(max=10), job_timeout=30)
+    return queue.enqueue(ledger.work, number, retry=Retry(max=10), job_timeout=ledger.RQ_TIMEOUT_S)
 
 
 def result(number):
