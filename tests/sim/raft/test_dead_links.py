@@ -34,7 +34,7 @@ def graphs(size, fault, *, distinct=1):
         for dead in combinations(links, count):
             if frozenset(map(link_type, dead)) in seen:
                 continue
-            seen.update(frozenset(link_type((new[a], new[b])) for a, b in dead) for new in numberings)
+            seen.update(frozenset(link_type((numbering[a], numbering[b])) for a, b in dead) for numbering in numberings)
             if not is_directed or any((b, a) not in dead for a, b in dead):
                 yield dead
 
@@ -141,8 +141,9 @@ def test_every_graph_with_a_hung_disk(start, size, dead):
 
 
 def test_leadership_goes_straight_to_the_voter_that_reaches_most(start):
-    cluster = start(5)
+    cluster = start(size=5)
     leader, better, best, *unreached = cluster.voters
+
     cluster.cut(leader, *unreached)
     cluster.cut(better, unreached[0])
     cluster.run_for(RECOVERY_S)
@@ -158,6 +159,7 @@ def test_handover_under_load_fails_no_write(start, size, round_trip_s, sync_s):
     cluster.sync_jitter = 0.5
     leader, unreached, *_ = cluster.voters
     errors = cluster.keep_writing(leader, every_s=0.007)
+
     cluster.cut(leader, unreached)
     cluster.run_for(RECOVERY_S)
     assert cluster.serving() == set(cluster.voters)
@@ -165,10 +167,12 @@ def test_handover_under_load_fails_no_write(start, size, round_trip_s, sync_s):
 
 
 def test_reelected_leader_waits_again_before_it_hands_over(start):
-    cluster = start(3)
+    cluster = start(size=3)
     leader, preferred, _ = cluster.voters
+
     set_priority(cluster, preferred, 90)
     cluster.run_for(2 * RECOVERY_S)
+
     cluster.run(cluster.call(leader, lambda node: node.transfer_leader(leader, timeout_s=2.0)))
     cluster.run_for(3.0)
     assert (cluster.leader(), cluster.elections) == (leader, 2)
@@ -179,8 +183,9 @@ def test_reelected_leader_waits_again_before_it_hands_over(start):
 
 @pytest.mark.parametrize("offset_ms", long_after(1, [-1_500, 1_500, 600_000]))
 def test_voter_with_another_clock_leads_only_once_that_is_repaired(start, offset_ms):
-    cluster = start(3)
+    cluster = start(size=3)
     leader, unreached, hub = cluster.voters
+
     cluster.cut(leader, unreached)
     cluster.jump_clock(hub, offset_ms)
     cluster.run_for(RECOVERY_S)
@@ -199,29 +204,32 @@ def set_priority(cluster, name, priority):
 
 
 def test_clocks_on_both_sides_of_the_median_do_not_prevent_a_handover(start):
-    cluster = start(3)
+    cluster = start(size=3)
     leader, middle, preferred = cluster.voters
     for name, offset_ms in [(leader, -700), (preferred, 700)]:
         skew_ms = cluster.node(name).host_clock.wall_ms() - cluster.node(middle).host_clock.wall_ms()
         cluster.jump_clock(name, offset_ms - skew_ms)
+
     set_priority(cluster, preferred, 90)
     cluster.run_for(RECOVERY_S)
     assert cluster.leader() == preferred
 
 
 def test_priority_outranks_reach(start):
-    cluster = start(3)
+    cluster = start(size=3)
     leader, unreached, hub = cluster.voters
     set_priority(cluster, hub, 0)
+
     cluster.cut(leader, unreached)
     cluster.run_for(RECOVERY_S)
     assert cluster.elections == 0
 
 
 def test_preferred_voter_takes_over_once_its_links_are_repaired(start):
-    cluster = start(3)
+    cluster = start(size=3)
     _, preferred, other = cluster.voters
     set_priority(cluster, preferred, 90)
+
     cluster.cut(preferred, other)
     cluster.run_for(RECOVERY_S)
     assert cluster.elections == 0
@@ -233,7 +241,7 @@ def test_preferred_voter_takes_over_once_its_links_are_repaired(start):
 
 @pytest.mark.parametrize("is_one_down", [False, True], ids=["all up", "one down"])
 def test_distant_leader_yields_to_priority(start, is_one_down):
-    cluster = start(5, **LONG_TIMEOUTS)
+    cluster = start(size=5, **LONG_TIMEOUTS)
     leader, its_neighbour, preferred, *others = cluster.voters
     for name in (leader, its_neighbour):
         cluster.set_round_trip(name, preferred, *others, seconds=0.32)
@@ -247,7 +255,7 @@ def test_distant_leader_yields_to_priority(start, is_one_down):
 
 
 def test_long_link_of_the_preferred_voter_does_not_count_as_dead(start):
-    cluster = start(3, **LONG_TIMEOUTS)
+    cluster = start(size=3, **LONG_TIMEOUTS)
     _, preferred, other = cluster.voters
     cluster.set_round_trip(preferred, other, seconds=0.36)
 
@@ -259,7 +267,7 @@ def test_long_link_of_the_preferred_voter_does_not_count_as_dead(start):
 
 def test_leader_whose_links_slow_down_gradually_steps_down(start):
     """The followers must not take its delay for distance."""
-    cluster = start(3)
+    cluster = start(size=3)
     leader, *followers = cluster.voters
     cluster.keep_writing(leader, every_s=0.2)
 
@@ -272,10 +280,11 @@ def test_leader_whose_links_slow_down_gradually_steps_down(start):
 
 @pytest.mark.long
 def test_voter_with_a_slow_disk_is_passed_over(start):
-    cluster = start(5)
+    cluster = start(size=5)
     leader, slow, healthy, other, unreached = cluster.voters
-    cluster.slow_disk(slow, 60.0, delay_s=1.0)
+    cluster.slow_disk(slow, seconds=60.0, delay_s=1.0)
     cluster.keep_writing(leader, every_s=0.2)
+
     cluster.cut(unreached, leader, other)
     cluster.run_for(3 * RECOVERY_S)
     assert (cluster.leader(), cluster.elections) == (healthy, 1)
@@ -285,7 +294,7 @@ def test_voter_with_a_slow_disk_is_passed_over(start):
 
 
 def test_voter_that_answers_calls_but_ignores_the_log_causes_no_election(start, monkeypatch):
-    cluster = start(3)
+    cluster = start(size=3)
     monkeypatch.setattr(cluster.node(cluster.voters[1]).engine._stepper, "on_message", lambda *_: None)
     cluster.run_for(RECOVERY_S)
     assert cluster.elections == 0
@@ -293,10 +302,11 @@ def test_voter_that_answers_calls_but_ignores_the_log_causes_no_election(start, 
 
 def test_silent_voter_that_reconnects_causes_no_election(start, monkeypatch):
     """That is how a host looks that loses large packets. It would look the same to the next leader."""
-    cluster = start(3)
+    cluster = start(size=3)
     leader, lossy, _ = cluster.voters
     deliver = cluster.node(lossy).peer_message
     monkeypatch.setattr(cluster.node(lossy), "peer_message", lambda peer, *rest: peer == leader or deliver(peer, *rest))
+
     for _ in range(2):
         cluster.run_for(PEER_SILENCE_S_MAX + 1.0)
         cluster.network.reset(leader, lossy)
@@ -304,7 +314,7 @@ def test_silent_voter_that_reconnects_causes_no_election(start, monkeypatch):
 
 
 def test_short_outages_of_a_link_cause_no_election(start):
-    cluster = start(3)
+    cluster = start(size=3)
     for _ in range(2):
         cluster.cut(*cluster.voters[:2])
         cluster.run_for(5.5)
@@ -320,23 +330,27 @@ def test_followers_that_restart_in_turn_cause_no_election(start, size, round_tri
     cluster = start(size, round_trip_s=round_trip_s)
     leader, *followers = cluster.voters
     errors = cluster.keep_writing(leader, every_s=0.1)
+
     for name, down_s in zip(2 * followers, [0.5, 3.0, 6.5, 12.0], strict=False):
         getattr(cluster, fault)(name)
         cluster.run_for(down_s)
-        (cluster.resume if fault == "pause" else cluster.start)(name)
+        recover = cluster.resume if fault == "pause" else cluster.start
+        recover(name)
         cluster.run_for(3.0)
+
     assert (errors, cluster.elections) == ([], 0)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_one_down", [False, True])
+@pytest.mark.parametrize("is_one_down", [False, True], ids=["all up", "one down"])
 @pytest.mark.parametrize(("sync_s", "apply_s"), [(0.005, 0.0), (0.5, 0.0), (0.005, 0.15)])
 def test_busy_cluster_has_no_election(start, is_one_down, sync_s, apply_s):
-    cluster = start(5)
+    cluster = start(size=5)
     cluster.sync_s.update(dict.fromkeys(cluster.voters, sync_s))
     cluster.apply_s.update(dict.fromkeys(cluster.voters, apply_s))
     if is_one_down:
         cluster.kill(cluster.voters[-1])
+
     cluster.keep_writing(cluster.voters[1], every_s=0.03)
     cluster.run_for(2 * RECOVERY_S)
     assert cluster.elections == 0

@@ -24,9 +24,13 @@ from tests.support.store.sim_levels import (
 )
 
 
+def faults_id(faults):
+    return "+".join(f"{kind}:{','.join(roles)}" for kind, roles in faults.items())
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("size", [3, 5])
-@pytest.mark.parametrize("faults", [faults for _, faults in GRAY_FAULTS], ids=lambda faults: "+".join(faults))
+@pytest.mark.parametrize("faults", [faults for _, faults in GRAY_FAULTS], ids=faults_id)
 def test_healthy_majority_serves_and_every_node_knows_its_health(faults, size):
     nodes = tuple(f"n{number + 1}" for number in range(size))
     lasting = tuple(

@@ -26,7 +26,7 @@ class RedisConnection:
 
     def write(self, *words: bytes | str | int) -> None:
         parts = [word if isinstance(word, bytes) else str(word).encode() for word in words]
-        self.writer.write(b"*%d\r\n" % len(parts) + b"".join(b"$%d\r\n%b\r\n" % (len(p), p) for p in parts))
+        self.writer.write(b"*%d\r\n" % len(parts) + b"".join(b"$%d\r\n%b\r\n" % (len(part), part) for part in parts))
 
     async def read(self) -> Any:
         while (reply := self._parser.gets()) is False:
@@ -48,7 +48,7 @@ class RedisConnection:
         return replies
 
     async def closed(self) -> bool:
-        return await asyncio.wait_for(self.reader.read(1), 10) == b""
+        return await asyncio.wait_for(self.reader.read(1), timeout=10) == b""
 
     def close(self) -> None:
         self.writer.close()
@@ -140,7 +140,8 @@ class TextRedisFixture(RedisFixture):
 
     async def blocked(self, command, **options):
         """Send a blocking command on a new connection, and return the connection once the command blocks."""
-        connection, before = await self.connect(**options), self.blocked_clients
+        connection = await self.connect(**options)
+        before = self.blocked_clients
         connection.write(command)
         await eventually(lambda: self.blocked_clients > before)
         return connection

@@ -19,7 +19,9 @@ class Target:
     """The key K and its neighbour T in database 1, as the clients of one node use them."""
 
     def __init__(self, protocols, node, folder):
-        self.protocols, self.node, self._folder = protocols, node, folder
+        self.protocols = protocols
+        self.node = node
+        self._folder = folder
         self.prefix = f"__db1__:{folder}/"
         self.key = self.prefix + "K"
         self.path = f"/v1/kv/{quote(self.key, safe='')}"
@@ -27,7 +29,8 @@ class Target:
 
     async def http(self, method, path, body="", headers=(), node=None):
         if isinstance(body, dict):
-            body, headers = json.dumps(body), {"Content-Type": "application/json"}
+            body = json.dumps(body)
+            headers = {"Content-Type": "application/json"}
         reply = await self.protocols.http(node or self.node, method, path, headers, body.encode())
         # etcd's gateway reports a missing key with 400.
         assert reply.status in (200, 201, 202, 404, 409, 412) or path.startswith("/v3/"), (path, reply.body)
@@ -43,6 +46,7 @@ class Target:
         connection = await self.protocols.connect(self.node)
         replies = await connection.request(("SELECT", 1), *pipeline, timeout_s=20)
         connection.close()
+
         for error in (reply for reply in replies if isinstance(reply, Failure)):
             assert not error.transient, (text, error)
             assert not any(typo in error.text for typo in ("unknown", "syntax", "wrong number")), (text, error)
@@ -75,7 +79,9 @@ def compare_and(method, change):
         read = await target.http("GET", target.path)
         if read.status != 200:
             return read.status
-        return read.body, await http(method, change(read.body.decode()), "", {"If-Match": read.headers["ETag"]})(target)
+
+        write = http(method, change(read.body.decode()), headers={"If-Match": read.headers["ETag"]})
+        return read.body, await write(target)
 
     return send
 
@@ -168,15 +174,18 @@ async def drop_other_tombstones(target):
 
 
 async def compact(target):
-    await target.write(commands.compact((await target.json("GET", "/v1/kv?prefix=none"))["revision"]))
+    empty_page = await target.json("GET", "/v1/kv?prefix=none")
+    await target.write(commands.compact(empty_page["revision"]))
 
 
 def _if_old(call):
     return f"if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call({call}) else return 0 end"
 
 
-_RENEW, _RELEASE = _if_old("'pexpire', KEYS[1], ARGV[2]"), _if_old("'del', KEYS[1]")
-_EXISTS, _IS_OLD = {"target": "exists", "to": True}, {"target": "value", "to": OLD}
+_RENEW = _if_old("'pexpire', KEYS[1], ARGV[2]")
+_RELEASE = _if_old("'del', KEYS[1]")
+_EXISTS = {"target": "exists", "to": True}
+_IS_OLD = {"target": "value", "to": OLD}
 
 SET_THE_OLD_VALUE = {
     **redis_rows(
@@ -211,7 +220,7 @@ DELETE_UNCONDITIONALLY = {
     "delete": http("DELETE"),
     "delete of a range": delete_range("/v1/kv"),
     "delete of all types": delete_range("/v1/keys"),
-    "txn: delete": transaction(None, op="delete", key="K"),
+    "txn: delete": transaction(comparison=None, op="delete", key="K"),
     "etcd: delete": etcd("deleterange"),
     "etcd: delete of a range": lambda target: etcd("deleterange", range_end=b64(target.prefix + "Z"))(target),
 }
@@ -260,7 +269,7 @@ ON_ONE_KEY = {
     "compare and set the same": compare_and("PUT", lambda value: value),
     "compare and delete": compare_and("DELETE", lambda _: ""),
     "delete that fails": http("DELETE", headers={"If-Match": '"999999"'}),
-    "txn: put": transaction(None, op="put", key="K", value="6"),
+    "txn: put": transaction(comparison=None, op="put", key="K", value="6"),
     "txn: if present, put another": transaction(_EXISTS, op="put", key="T", value="6"),
     "txn: if old, put old": transaction(_IS_OLD, op="put", key="K", value=OLD, keep_lease=True),
     "import of a string": restore("string", ["6"]),
