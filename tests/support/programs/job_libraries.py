@@ -53,12 +53,14 @@ def unexplained_repetitions(events, faults):
     """Return the jobs that ran more often than faults explain. A fault explains one repetition of each job that was in
     flight, that is, between its enqueuing and the acknowledgement of its second-to-last run.
     """
-    sent, runs = {}, defaultdict(list)
+    sent = {}
+    runs = defaultdict(list)
     for event in events:
         if event.kind == "sent":
             sent[event.job] = event.time
         elif event.kind == "ran" and event.job in sent:
             runs[event.job].append(event.time)
+
     return [
         job
         for job, times in runs.items()
@@ -72,15 +74,22 @@ class Application:
 
     def __init__(self, library, programs, url, folder):
         folder.mkdir()
-        self.library, self.programs, self.url, self.folder = library, programs, url, folder
+        self.library = library
+        self.programs = programs
+        self.url = url
+        self.folder = folder
+
         self.environment = {"JOBS_URL": url, "JOBS_DIR": str(folder), "HOME": str(folder)}
         self.environment["PYTHONPATH"] = f"{APPS}{os.pathsep}{ROOT}"  # ROOT for kvstore.huey
         self.environment |= {"PYTHONDONTWRITEBYTECODE": "1", "PATH": os.environ["PATH"]}
-        self.worker = self.producer = None
+
+        self.worker = None
+        self.producer = None
         self.stdin = subprocess.DEVNULL
         """With PIPE, the producer waits for a line before each job."""
         self.starts = 0
-        self._events, self._read_bytes = [], 0
+        self._events = []
+        self._read_bytes = 0
 
     def spawn(self, words, log):
         options = {"env": self.environment, "cwd": self.folder, "stdin": self.stdin, "start_new_session": True}
@@ -129,11 +138,14 @@ def _kill(process):
     """Kill a process with its group and its descendants: RQ runs each job in a group of its own."""
     if process is None:
         return
+
     pids = [] if process.poll() is not None else [process.pid]
+    # The list grows as it is walked. A stopped process cannot start another child.
     for pid in pids:
         with suppress(OSError):
             os.kill(pid, signal.SIGSTOP)
             pids += children(pid)
+
     for pid in [*pids, -process.pid]:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)

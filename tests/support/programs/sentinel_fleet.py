@@ -29,9 +29,8 @@ PATIENCE_S = 300
 
 def write_guide_files(folder):
     """Write each code block of the guide into `folder`, under the file name in the block's first line."""
-    for name, code in re.findall(
-        r"```(?:python|js|go|java|ruby)\n(?:#|//) (\w+\.\w+)[^\n]*\n(.*?)```", GUIDE.read_text(), re.S
-    ):
+    named_block = r"```(?:python|js|go|java|ruby)\n(?:#|//) (\w+\.\w+)[^\n]*\n(.*?)```"
+    for name, code in re.findall(named_block, GUIDE.read_text(), re.S):
         (folder / name).write_text(code)
 
 
@@ -90,11 +89,14 @@ class OtherLanguageApplication(SentinelApplication):
 
     def _go(self, ca):
         # Debian's sources are a GOPATH. There, only a package with a go.mod can import a path that ends in /v9.
-        (package := self.folder / "src/client").mkdir(parents=True)
+        package = self.folder / "src/client"
+        package.mkdir(parents=True)
         (package / "go.mod").write_text("module client\n")
         for source in (APPS / "go_app.go", self.folder / "client.go"):
             shutil.copy(source, package)
-        path, cache = f"{self.folder}:{self._installed}/debian/usr/share/gocode", self._installed / "go-cache"
+
+        path = f"{self.folder}:{self._installed}/debian/usr/share/gocode"
+        cache = self._installed / "go-cache"
         self._run("go", "build", "-o", "app", "client", GO111MODULE="off", CGO_ENABLED="0", GOPATH=path, GOCACHE=cache)
         self.environment["SSL_CERT_FILE"] = ca or ""
         return ["./app"]
@@ -108,6 +110,7 @@ class OtherLanguageApplication(SentinelApplication):
         self._run("javac", "-d", ".", "Pools.java", APPS / "JedisApp.java")
         if ca is None:
             return ["java", "JedisApp"]
+
         self._run("keytool", "-importcert", "-noprompt", "-file", ca, "-keystore", "trusted", "-storepass", "public")
         return ["java", "-Djavax.net.ssl.trustStore=trusted", "-Djavax.net.ssl.trustStorePassword=public", "JedisApp"]
 

@@ -4,7 +4,8 @@ from dramatiq.results import Results
 from dramatiq.results.backends import RedisBackend
 from dramatiq_broker import broker
 
-broker.heartbeat_timeout, broker.maintenance_chance = 20_000, 200_000
+broker.heartbeat_timeout = 20_000
+broker.maintenance_chance = 200_000
 broker.add_middleware(Results(backend=RedisBackend(client=broker.client)))
 dramatiq.set_broker(broker)
 work = dramatiq.actor(ledger.work, store_results=True, throws=ledger.BrokenJob)
