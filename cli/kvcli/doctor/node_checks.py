@@ -21,6 +21,7 @@ from kvstore.util.plurals import plural
 ROOM_SHARE_MIN: Final = 0.1
 ROOM_BYTES_MIN: Final = 1 << 30  # with less free space, a disk gets advice
 ROOM_BYTES_FEW: Final = 128 << 20  # with less, it counts as full
+DATA_SHARE_MAX: Final = 0.2  # of a volume; the rest is for the log and further snapshots
 SYNC_S_SLOW: Final = 0.1
 SYNC_SHARE: Final = 0.99  # the quantile of the sync durations that is judged
 LOOP_LAG_S_LONG: Final = 0.25
@@ -78,7 +79,7 @@ def metrics(evidence: Evidence) -> Outcome:
 
 
 def disk(evidence: Evidence) -> Outcome:
-    """Free space on the data disk."""
+    """Free space on the data disk. For production, also whether it may fill before the bound on data is reached."""
     free = evidence.values("kv_disk_free_bytes")
     sizes = evidence.values("kv_disk_size_bytes")
     todo = "make room, or lower the bounds on history (kv settings list); a full disk refuses writes"
@@ -93,7 +94,35 @@ def disk(evidence: Evidence) -> Outcome:
         elif room < (wanted := evidence.values("kv_disk_free_wanted_bytes").get(name, 0)):
             detail += f"; with less than {human_bytes(int(wanted))}, snapshots are more frequent or fail"
             findings.append(Finding("disk_room", detail, todo, Exit.OK))
+
+    if evidence.production:
+        findings += _data_bound_advice(evidence)
     return _by_node(free, lambda name: f"{human_bytes(int(free[name]))} free", findings)
+
+
+def _data_bound_advice(evidence: Evidence) -> list[Finding]:
+    """Deletes bring a store back from its bound at once, whereas a full volume may stay full."""
+    sizes = {name: size for name, size in evidence.values("kv_disk_size_bytes").items() if size}
+    bounds = evidence.values("kv_data_limit_bytes").values()
+    if not sizes or not bounds:
+        return []
+
+    # Every node stores what the leader admits, and any node may lead.
+    smallest = min(sizes, key=lambda name: sizes[name])
+    safe_bytes = sizes[smallest] * DATA_SHARE_MAX
+    if max(bounds) <= safe_bytes:
+        return []
+
+    detail = (
+        f"the volume of {smallest} ({human_bytes(int(sizes[smallest]))}) may fill before the data reaches "
+        f"data_bytes_max ({human_bytes(int(max(bounds)))}), and may then stay full after deletes"
+    )
+    advised_bytes = min(safe_bytes, *bounds)  # a lower bound may be all that a node's memory allows
+    if any(stored >= advised_bytes for stored in evidence.values("kv_data_bytes").values()):
+        todo = "enlarge the volume to five times data_bytes_max; a bound that suits it now would refuse writes"
+    else:
+        todo = f"set data_bytes_max={int(advised_bytes) >> 20}MiB on all nodes (kv cluster set), or enlarge the volume"
+    return [Finding("data_bound", detail, todo, Exit.OK)]
 
 
 def memory(evidence: Evidence) -> Outcome:

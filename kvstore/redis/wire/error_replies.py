@@ -124,7 +124,7 @@ MEANINGS: Final = {
     "BUSYGROUP": "the stream has a group of this name already",
     "STREAMFULL": "a stream is full while a group still needs its oldest event, or all events together take too much "
     "room; nothing was applied",
-    "STORAGEFULL": "the store or the database is full, in memory or on disk; reads and deletes still work",
+    "STORAGEFULL": "the store or the database is full, in memory or on disk; reads still work, and usually deletes",
     "LEASENOTFOUND": "the time to live ended while it was being set; nothing was applied",
     "UPGRADEINCOMPLETE": "the operation needs a higher feature level; nothing was applied",
     "COMPACTED": "the requested revision is older than the history that is kept",

@@ -177,6 +177,40 @@ class TestProduction:
         assert examine(Evidence(without_metrics, now_s=NOW_S, production=True)).exit_code == Exit.ABSENT
 
 
+class TestDataBound:
+    @pytest.mark.parametrize(
+        ("changes", "todo"),
+        [
+            pytest.param({}, "set data_bytes_max=819MiB ", id="a fifth of the smallest volume"),
+            pytest.param({"kv_data_limit_bytes": GIB / 2}, "set data_bytes_max=512MiB ", id="raises no node's bound"),
+            pytest.param({"kv_data_bytes": 0.8 * GIB}, "enlarge the volume", id="the data is too large already"),
+        ],
+    )
+    def test_small_volume_gets_advice_for_production_only(self, changes: dict[str, Any], todo: str) -> None:
+        scrapes = cluster({"n2": metrics(kv_disk_size_bytes=4 * GIB, kv_disk_free_bytes=3 * GIB, **changes)})
+
+        report = examine(Evidence(scrapes, now_s=NOW_S, production=True))
+
+        assert (finding_codes(report), report.exit_code) == (["data_bound"], Exit.OK)
+        assert report.findings[0].detail.startswith("the volume of n2 (4.0 GiB)")
+        assert "data_bytes_max (1.0 GiB)" in report.findings[0].detail
+        assert report.findings[0].todo.startswith(todo)
+        assert finding_codes(diagnose(*scrapes)) == []
+
+    @pytest.mark.parametrize(
+        "changes",
+        [
+            pytest.param({"kv_disk_size_bytes": 5 * GIB}, id="exactly a fifth"),
+            pytest.param({"kv_disk_size_bytes": 4 * GIB, "kv_data_limit_bytes": 819 << 20}, id="advice was followed"),
+            pytest.param({"kv_disk_size_bytes": 0}, id="the file system reports no size"),
+            pytest.param({"kv_disk_size_bytes": 4 * GIB, "kv_data_limit_bytes": None}, id="no bound is reported"),
+        ],
+    )
+    def test_no_advice_without_a_bound_that_is_too_large(self, changes: dict[str, Any]) -> None:
+        scrapes = cluster(dict.fromkeys(NAMES, metrics(kv_disk_free_bytes=3 * GIB, **changes)))
+        assert finding_codes(examine(Evidence(scrapes, now_s=NOW_S, production=True))) == []
+
+
 class TestCluster:
     def test_down_node_is_reported(self) -> None:
         members = [member("n1", "leader"), member("n2"), member("n3", reachable=False)]
