@@ -56,12 +56,25 @@ HEALTHY_METRICS: dict[str, float] = {
 def member(
     name: str, role: str = "follower", reachable: bool = True, digest: tuple[int, int] | None = None
 ) -> MemberView:
-    found = None if digest is None else {"index": digest[0], "value": digest[1]}
-    return MemberView(name, role, True, reachable, f"http://{name}:1", f"{name}:2", 9, 9, 0, found)
+    digest_fields = None if digest is None else {"index": digest[0], "value": digest[1]}
+    return MemberView(
+        name,
+        role,
+        voter=True,
+        reachable=reachable,
+        http=f"http://{name}:1",
+        peer=f"{name}:2",
+        match_index=9,
+        applied_index=9,
+        intents_pending=0,
+        digest=digest_fields,
+    )
 
 
 def view(node: str, leader: str | None, members: list[MemberView], term: int = 3, **changes: object) -> ClusterView:
-    return ClusterView("c1", node, leader, term, 9, 8, members, [])._replace(**changes)  # type: ignore[arg-type]
+    return ClusterView(
+        cluster_id="c1", node=node, leader=leader, term=term, commit_index=9, revision=8, members=members, alarms=[]
+    )._replace(**changes)  # type: ignore[arg-type]
 
 
 def metrics(
@@ -82,6 +95,7 @@ def metrics(
     lines.append("# TYPE kv_clock_offset_seconds gauge")
     lines += [f'kv_clock_offset_seconds{{member="{name}"}} {offset}' for name, offset in (clocks or {}).items()]
     lines.append(f'# TYPE kv_peer_round_trip_seconds gauge\nkv_peer_round_trip_seconds{{member="n1"}} {round_trip_s}')
+
     edges = (0.001, 0.005, 0.05, 0.25, 1.0)
     counts = [f'kv_journal_sync_seconds_bucket{{le="{edge}"}} {100 if edge >= sync_s else 0}' for edge in edges]
     lines += ["# TYPE kv_journal_sync_seconds histogram", *counts, 'kv_journal_sync_seconds_bucket{le="+Inf"} 100']
@@ -93,7 +107,11 @@ def scrape_of(cluster_view: ClusterView, samples: Samples | Exception | None = N
         clocks={"n1": 0.0, "n2": 0.001, "n3": -0.002} if cluster_view.node == cluster_view.leader else None
     )
     return Scrape(
-        f"http://{cluster_view.node}:1", cluster_view.node, cluster_view, healthy if samples is None else samples, 1.0
+        f"http://{cluster_view.node}:1",
+        cluster_view.node,
+        cluster_view,
+        healthy if samples is None else samples,
+        at=1.0,
     )
 
 
@@ -111,7 +129,7 @@ def finding_codes(report: Report) -> list[str]:
 
 
 def diagnose(*scrapes: Scrape, **settings: int) -> Report:
-    return examine(Evidence(scrapes, settings, 3, NOW_S))
+    return examine(Evidence(scrapes, settings, feature_level=3, now_s=NOW_S))
 
 
 def unreachable_scrape(endpoint: str = "http://e:1", *, given: bool = True) -> Scrape:
@@ -134,7 +152,15 @@ def test_unresponsive_endpoints_are_a_problem() -> None:
 
 def test_endpoint_remedy_comes_from_its_diagnosis() -> None:
     known = {"http://e:1": "kv cluster up --dir ./demo"}
-    report = examine(Evidence([unreachable_scrape(), unreachable_scrape("http://f:1")], {}, 1, NOW_S, known))
+    report = examine(
+        Evidence(
+            [unreachable_scrape(), unreachable_scrape("http://f:1")],
+            settings={},
+            feature_level=1,
+            now_s=NOW_S,
+            todos=known,
+        )
+    )
     assert [finding.todo for finding in report.findings] == [
         "kv cluster up --dir ./demo",
         "start the node there (kv serve), or name others with --endpoints",
@@ -149,6 +175,7 @@ class TestProduction:
             ({"kv_tls_certificate_expires_seconds": None}, "no_tls"),
             ({"kv_backup_interval_seconds": None}, "no_backups"),
         ],
+        ids=["auth", "tls", "backups"],
     )
     def test_missing_safeguard_is_advisory_but_fails_the_production_check(
         self, changes: dict[str, Any], code: str
@@ -164,6 +191,7 @@ class TestProduction:
             Scrape("http://localhost:1", "n1", alone, metrics(kv_auth_enabled=0, kv_backup_interval_seconds=None))
         ]
         assert finding_codes(diagnose(*scrapes)) == ["single_node"]
+
         report = examine(Evidence(scrapes, now_s=NOW_S, production=True))
         assert [each.code for each in report.findings if each.exit_code] == [
             "single_node",
@@ -173,6 +201,7 @@ class TestProduction:
 
     def test_a_healthy_cluster_passes_and_one_without_metrics_does_not(self) -> None:
         assert examine(Evidence(cluster(), now_s=NOW_S, production=True)).exit_code == Exit.OK
+
         without_metrics = [scrape_of(view(name, "n1", THREE_MEMBERS), errors.Forbidden("no")) for name in NAMES]
         assert examine(Evidence(without_metrics, now_s=NOW_S, production=True)).exit_code == Exit.ABSENT
 
@@ -215,38 +244,40 @@ class TestCluster:
     def test_down_node_is_reported(self) -> None:
         members = [member("n1", "leader"), member("n2"), member("n3", reachable=False)]
         report = diagnose(*[each for each in cluster(members=members) if each.name != "n3"], unreachable_scrape())
-        assert (report.exit_code, finding_codes(report)) == (
-            Exit.ABSENT,
-            ["endpoint_unreachable", "member_unreachable", "no_margin"],
-        )
+        assert report.exit_code == Exit.ABSENT
+        assert finding_codes(report) == ["endpoint_unreachable", "member_unreachable", "no_margin"]
 
     def test_running_member_is_not_advised_to_start(self) -> None:
-        def found(refusal: str | None, own: ClusterView | None, theirs: str | None = None) -> Any:
+        def finding_for(refusal: str | None, own: ClusterView | None, theirs: str | None = None) -> Any:
+            """`refusal` is what n1 and n2 say about n3. `own` is the view of n3, and `theirs` what it says about n1."""
             members = [member("n1", "leader"), member("n2"), member("n3", reachable=False)._replace(refusal=refusal)]
             if own is not None:
                 away = member("n1", reachable=False)._replace(refusal=theirs)
                 own = own._replace(members=[away, member("n3")])
             seen = [scrape_of(view(name, "n1", members)) for name in ("n1", "n2")]
+
             report = diagnose(*seen, *([] if own is None else [scrape_of(own)]))
             (problem,) = (each for each in report.findings if each.code == "member_unreachable")
             assert "leader_not_agreed" not in finding_codes(report)
             return problem
 
-        assert found(None, None).todo.startswith("start it, with the directory that it had")
-        stranger = Connections(
+        assert finding_for(None, None).todo.startswith("start it, with the directory that it had")
+
+        wrong_directory = Connections(
             loop=asyncio.new_event_loop(),
             name="n1",
             own={},
             listen=Address("h", 1),
-            configuration=lambda: Configuration(1, (Member("n3", "h:2", "", True, "lost"),)),
+            configuration=lambda: Configuration(1, (Member("n3", "h:2", http="", voter=True, identity="lost"),)),
             last_position=lambda: (1, 1),
-        ).authorize(Peer("n3", "new", 1, ""))
-        for own, refusals in ((None, (stranger, None)), (view("n3", None, []), (None, stranger))):
-            lost = found(refusals[0], own, refusals[1])
+        ).authorize(Peer("n3", identity="new", incarnation=1, http=""))
+        for own, refusals in ((None, (wrong_directory, None)), (view("n3", None, []), (None, wrong_directory))):
+            lost = finding_for(refusals[0], own, refusals[1])
             assert "another data directory" in lost.detail
             assert lost.todo.startswith("kv member remove n3 --force; then kv member add")
-        assert "start" not in found("the certificate is for n9", None).todo.partition("; n3 runs")[0]
-        assert "--listen-peer" in found(None, view("n3", None, [])).todo
+
+        assert "start" not in finding_for("the certificate is for n9", None).todo.partition("; n3 runs")[0]
+        assert "--listen-peer" in finding_for(None, view("n3", None, [])).todo
 
     def test_removed_member_that_still_runs_is_reported(self) -> None:
         two = [member("n1", "leader"), member("n2")]
@@ -266,6 +297,7 @@ class TestCluster:
         report = diagnose(scrape_of(view("n1", None, members)))
         assert report.exit_code == Exit.REFUSED
         assert {"no_leader", "no_quorum"} <= set(finding_codes(report))
+
         advice = [each.todo for each in report.findings if each.code in ("member_unreachable", "no_quorum")]
         assert [each.endswith("for good: follow docs/runbooks/majority-lost.md") for each in advice] == [True] * 3
 
@@ -330,6 +362,7 @@ class TestCluster:
         members = [member("n1", "leader"), member("n2")._replace(intents_pending=1_200), member("n3")]
         report = diagnose(*cluster(members=members))
         assert (report.exit_code, finding_codes(report)) == (Exit.OK, ["writes_pending"])
+
         gone = [member("n1", "leader"), member("n2", reachable=False)._replace(intents_pending=9), member("n3")]
         assert "writes_pending" not in finding_codes(diagnose(*cluster(members=gone)))
 
@@ -394,6 +427,7 @@ class TestNodes:
             ({"kv_buffer_evictions_total": 3.0}, "clients_evicted", Exit.OK),
             ({"kv_journal_since_snapshot_bytes": 100.0 * (32 << 20)}, "log_uncovered", Exit.ABSENT),
         ],
+        ids=lambda value: ",".join(value) if isinstance(value, dict) else None,
     )
     def test_finding_of_a_single_node_has_code_and_remedy(
         self, changes: dict[str, Any], code: str, expected: Exit
@@ -421,6 +455,7 @@ class TestNodes:
         old = read("# TYPE kv_raft_term gauge\nkv_raft_term 3\n")
         report = diagnose(*cluster(dict.fromkeys(NAMES, old)))
         assert (report.exit_code, finding_codes(report)) == (Exit.OK, [])
+
         skipped = {result.name for result in report.results if result.verdict == "skipped"}
         assert skipped == {
             "network",
@@ -448,6 +483,7 @@ def test_json_report_matches_the_golden_file() -> None:
     ]
     seen = [scrape_of(view(name, "n1", members, alarms=alarms)) for name in (*NAMES, "n4")]
     text = json.dumps(diagnose(*seen).to_json(), indent=1) + "\n"
+
     path = GOLDEN / "doctor_json.txt"
     if os.environ.get("KV_GOLDEN") == "write":
         path.write_text(text, encoding="utf-8")
@@ -513,7 +549,7 @@ async def test_a_member_that_stalled_for_a_moment_is_scraped_again(monkeypatch: 
     stalled = [scrape_of(view("n1", "n1", [*THREE_MEMBERS[:2], member("n3", reachable=False)])), *cluster()[1:]]
     monkeypatch.setattr("kvcli.metrics.scraping.Scraper.round", AsyncMock(side_effect=[stalled, cluster()]))
     monkeypatch.setattr(Settings, "client", Mock(side_effect=errors.CannotConnect("no settings")))
-    evidence = await gather(Settings(("http://n1:1",), None, 1.0))
+    evidence = await gather(Settings(("http://n1:1",), chosen_output=None, timeout_s=1.0))
     assert all(each.reachable for seen in evidence.views.values() for each in seen.members)
 
 
@@ -524,7 +560,8 @@ async def test_a_member_that_still_answers_polls_is_scraped_again(monkeypatch, l
     scrape = AsyncMock(return_value=[scrape_of(view("n2", "n2", members))])
     monkeypatch.setattr("kvcli.metrics.scraping.Scraper.round", scrape)
     monkeypatch.setattr(Settings, "client", Mock(side_effect=errors.CannotConnect("no settings")))
-    await gather(Settings(("http://n2:1",), None, 1.0))
+
+    await gather(Settings(("http://n2:1",), chosen_output=None, timeout_s=1.0))
     assert scrape.await_count == rounds
 
 
@@ -532,6 +569,7 @@ async def test_a_member_that_still_answers_polls_is_scraped_again(monkeypatch, l
 def test_round_trips_are_judged_and_the_advised_timeout_passes(seconds, verdict):
     report = diagnose(*cluster({"n2": metrics(round_trip_s=seconds)}))
     assert [each.verdict for each in report.results if each.name == "network"] == [verdict]
+
     for finding in report.findings:
         advised_s = int(finding.todo.split("election_ms_min=")[1].split()[0]) / 1000
         tuned = metrics(round_trip_s=seconds, kv_raft_election_timeout_seconds=advised_s)
