@@ -25,10 +25,12 @@ class Verdicts:
         self.of_process = []
 
     def start(self, process, store):
-        authenticator, verdicts = Authenticator(store, clock=process.clock), []
+        authenticator = Authenticator(store, clock=process.clock)
+        verdicts = []
 
         def record():
-            if [verdict := verdict_of(authenticator)] != verdicts[-1:]:
+            verdict = verdict_of(authenticator)
+            if not verdicts or verdicts[-1] != verdict:
                 verdicts.append(verdict)
 
         record()
@@ -90,6 +92,7 @@ def restart_alone(cluster, name):
         ([ADD_USER, ENABLE, REMOVE_USER], "refused"),
         ([ENABLE, (auth.AUTH_DISABLE,)], "anonymous"),
     ],
+    ids=["unknown user", "added user", "removed user", "auth disabled again"],
 )
 def test_node_admits_no_client_until_it_has_replayed_the_last_change(cluster, role, actions, verdict):
     change_auth(cluster, *actions)
@@ -99,6 +102,7 @@ def test_node_admits_no_client_until_it_has_replayed_the_last_change(cluster, ro
 
 
 def test_log_without_a_change_of_auth_delays_no_client(cluster):
+    # The value has the bytes of a change of auth, but is only data.
     write(cluster, "n1", b"key", commands.encode([commands.auth(*ENABLE)], cluster.node("n1").stamp()))
     assert restart_alone(cluster, "n1") == [["anonymous"], ["anonymous"]]
 
@@ -106,9 +110,11 @@ def test_log_without_a_change_of_auth_delays_no_client(cluster):
 def test_change_that_was_applied_just_before_the_crash_is_not_forgotten(cluster):
     change_auth(cluster, ADD_USER, ENABLE)
     _, follower, _ = leader_and_followers(cluster)
+
     start_change(cluster, REMOVE_USER)
     run_until(cluster, lambda: "app" not in cluster.node(follower).auth.users)
     main, worker = restart_alone(cluster, follower)
+
     assert main == worker == ["unavailable"]
     heal(cluster)
     assert main == worker == ["unavailable", "refused"]
@@ -121,6 +127,8 @@ def test_change_that_is_never_committed_delays_clients_only_until_there_is_a_lea
     removal = start_change(cluster, REMOVE_USER)
     cluster.run_for(2.0)
     assert removal.exception()
+
     main, worker = restart_alone(cluster, leader)
     heal(cluster)
+
     assert main == worker == ["unavailable", "admitted"]

@@ -29,7 +29,9 @@ def short_log(monkeypatch):
 @pytest.fixture
 def busy(monkeypatch):
     """The names of the nodes that apply nothing for now."""
-    names, apply_slice, schedule_step = set(), Applier.apply_slice, Stepper.schedule
+    names = set()
+    apply_slice = Applier.apply_slice
+    schedule_step = Stepper.schedule
 
     def schedule_later(self):  # virtual time would stand still while a node tries to apply
         if self._context.name in names:
@@ -44,7 +46,9 @@ def busy(monkeypatch):
 
 def push(cluster, name, count, timeout_s=5.0):
     """Start a push of `count` elements."""
-    op = commands.atomic_batch((), [steps.Push((b"list",), 0, (b"%d" % count,) * count, 0)])
+    op = commands.atomic_batch(
+        (), [steps.Push((b"list",), left=0, elements=(b"%d" % count,) * count, only_if_present=0)]
+    )
     return cluster.call(name, lambda node: node.write(op, timeout_s=timeout_s))
 
 
@@ -56,8 +60,10 @@ def length(cluster):
 def test_cheaper_writes_pass_a_backlog(cluster, via):
     name = leader_and_followers(cluster)[via]
     large = [push(cluster, name, LARGE) for _ in range(30)]
+
     cluster.run(start_write(cluster, name, b"key", b"value"))
     cluster.run(push(cluster, name, 50))
+
     assert sum(each.done() for each in large) < 10
     cluster.run(asyncio.gather(*large))
     assert length(cluster) == 30 * LARGE + 50
@@ -68,6 +74,7 @@ def test_cheap_write_passes_those_that_wait_to_be_forwarded(monkeypatch, request
     cluster = request.getfixturevalue("cluster")
     follower = leader_and_followers(cluster)[1]
     large = [push(cluster, follower, LARGE) for _ in range(40)]
+
     cluster.run(start_write(cluster, follower, b"key", b"value"))
     assert sum(each.done() for each in large) < 10
     cluster.run(asyncio.gather(*large))
@@ -75,7 +82,9 @@ def test_cheap_write_passes_those_that_wait_to_be_forwarded(monkeypatch, request
 
 def test_long_queue_of_cheap_writes_lets_no_more_expensive_ones_into_the_log(cluster, monkeypatch):
     monkeypatch.setattr(limits, "STEP_BYTES_MAX", 20_000)
-    leader, unapplied, take = cluster.leader(), [], Proposals.take
+    leader = cluster.leader()
+    unapplied = []
+    take = Proposals.take
 
     def take_and_measure(self, **arguments):
         entries = take(self, **arguments)
@@ -83,10 +92,12 @@ def test_long_queue_of_cheap_writes_lets_no_more_expensive_ones_into_the_log(clu
         return entries
 
     monkeypatch.setattr(Proposals, "take", take_and_measure)
+
     large = [push(cluster, leader, LARGE) for _ in range(20)]
     running(cluster, leader).engine._context.burst_bytes = 50_000  # so that the queue outlasts the first push
     cheap = [start_write(cluster, leader, b"key", bytes(15_000)) for _ in range(20)]
     cluster.run(asyncio.gather(*large, *cheap))
+
     assert max(unapplied) < 2 * LARGE
 
 
@@ -94,9 +105,11 @@ def test_large_write_is_not_passed_forever(cluster):
     leader = cluster.leader()
     smaller = [push(cluster, leader, LARGE) for _ in range(4)]
     large = push(cluster, leader, 2 * LARGE)
+
     for _ in range(20):
         cluster.run(smaller.pop(0))
         smaller.append(push(cluster, leader, LARGE))
+
     assert large.result().result.version == 1
 
 
@@ -105,8 +118,10 @@ def test_write_that_waits_too_long_is_refused_and_never_applied(cluster, via):
     name = leader_and_followers(cluster)[via]
     writes = [push(cluster, name, LARGE, timeout_s=0.2) for _ in range(200)]
     run_until(cluster, lambda: all(each.done() for each in writes))
+
     errors = [each.exception() for each in writes if each.exception()]
     assert {(type(error), error.outcome) for error in errors} == {(Overloaded, "not_applied")}
+
     cluster.run_for(1.0)
     assert length(cluster) == (len(writes) - len(errors)) * LARGE
     assert running(cluster, cluster.leader()).writes_pending == (0, 0)
@@ -115,8 +130,10 @@ def test_write_that_waits_too_long_is_refused_and_never_applied(cluster, via):
 def test_waiting_writes_go_to_the_next_leader(cluster):
     leader, follower, _ = leader_and_followers(cluster)
     writes = [push(cluster, leader, LARGE) for _ in range(30)]
+
     call(cluster, lambda node: node.transfer_leader(follower, timeout_s=5))
     assert not all(each.done() for each in writes)
+
     cluster.run(asyncio.gather(*writes))
     assert length(cluster) == 30 * LARGE
 
@@ -144,9 +161,11 @@ def test_step_of_the_timer_adds_no_slices_to_later_turns(cluster, busy, monkeypa
 
 def test_long_turn_of_a_follower_costs_its_clients_no_lease(cluster):
     leader, follower, _ = leader_and_followers(cluster)
-    kept, abandoned = (call(cluster, lambda node: new_lease(node, 1_000, timeout_s=2)) for _ in range(2))
-    LongTurn(cluster, follower, 3.0)
+    kept, abandoned = (call(cluster, lambda node: new_lease(node, ttl_ms=1_000, timeout_s=2)) for _ in range(2))
+
+    LongTurn(cluster, follower, seconds=3.0)
     assert call(cluster, lambda node: node.keep_alive([kept], timeout_s=5), follower) == [1_000]
+
     cluster.run_for(0.7)
     granted = running(cluster, leader).machine.leases
     assert (kept in granted, abandoned in granted) == (True, False)
@@ -154,14 +173,14 @@ def test_long_turn_of_a_follower_costs_its_clients_no_lease(cluster):
 
 def test_series_of_long_turns_of_a_follower_costs_its_clients_no_lease(cluster, monkeypatch):
     leader, follower, _ = leader_and_followers(cluster)
-    lease = call(cluster, lambda node: new_lease(node, 1_000, timeout_s=2))
+    lease = call(cluster, lambda node: new_lease(node, ttl_ms=1_000, timeout_s=2))
     cluster.run_for(0.2)
     machine = running(cluster, follower).machine
     apply = type(machine).apply
 
     def slow_apply(self, *entry):
         if self is machine:
-            LongTurn(cluster, follower, 1.5)
+            LongTurn(cluster, follower, seconds=1.5)
         return apply(self, *entry)
 
     async def renew(node):
@@ -172,11 +191,12 @@ def test_series_of_long_turns_of_a_follower_costs_its_clients_no_lease(cluster, 
     monkeypatch.setattr(type(machine), "apply", slow_apply)
     for _ in range(10):
         cluster.run(start_write(cluster, leader, b"key", b"value"))
+
     assert call(cluster, renew, follower) == [1_000]
 
 
 def test_lease_does_not_expire_while_its_renewal_waits(cluster, monkeypatch):
-    lease = call(cluster, lambda node: new_lease(node, 1_000, timeout_s=2))
+    lease = call(cluster, lambda node: new_lease(node, ttl_ms=1_000, timeout_s=2))
 
     async def confirm_slowly(context, at):
         await asyncio.sleep(2)
@@ -184,6 +204,7 @@ def test_lease_does_not_expire_while_its_renewal_waits(cluster, monkeypatch):
 
     monkeypatch.setattr(leases, "confirm_leadership", confirm_slowly)
     assert call(cluster, lambda node: node.keep_alive([lease], timeout_s=5)) == [1_000]
+
     cluster.run_for(1.3)
     assert lease not in running(cluster, cluster.leader()).machine.leases
 
@@ -192,13 +213,15 @@ def test_lease_does_not_expire_while_its_renewal_waits(cluster, monkeypatch):
 @pytest.mark.parametrize("revoked", [False, True])
 def test_renewal_waits_only_for_entries_that_may_end_its_lease(cluster, busy, via, revoked):
     names = leader_and_followers(cluster)
-    lease, other = (call(cluster, lambda node: new_lease(node, 5_000, timeout_s=2)) for _ in range(2))
+    lease, other = (call(cluster, lambda node: new_lease(node, ttl_ms=5_000, timeout_s=2)) for _ in range(2))
     busy.update(names)
     op = commands.revoke(lease if revoked else other)
     write = cluster.call(names[0], lambda node: node.write(op, timeout_s=5))
     cluster.run_for(0.05)
+
     renewal = cluster.call(names[via], lambda node: node.keep_alive([lease], timeout_s=5))
     cluster.run_for(0.05)
     assert (write.done(), renewal.done()) == (False, not revoked)
+
     busy.clear()
     assert cluster.run(renewal) == [0 if revoked else 5_000]

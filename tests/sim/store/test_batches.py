@@ -53,16 +53,20 @@ def test_batch_writes_share_entries_but_have_separate_results(cluster, name, lev
     ops = [put_item(b"k%d" % number, b"v", level) for number in range(2_500)]
     ops[7] = put_item(b"k6", b"again", level, condition=0)
     ops[8] = BatchItem(b"absent", level, commands.delete(b"absent"))
+
     results = batch(cluster, target, ops)
+
     assert [type(each).__name__ for each in results[6:10]] == [
         "WriteAnswer",
         "PreconditionFailed",
         "NotFound",
         "WriteAnswer",
     ]
+
     written = [each for each in results if isinstance(each, WriteAnswer)]
     assert sorted(each.revision for each in written) == list(range(1, 2_499))
     assert {(each.level, each.required) for each in written} == {(level, 3 if level is ALL else 2)}
+
     entries = cluster.node(leader).machine.applied_index - before
     assert entries <= 3
     if level is ALL:
@@ -74,6 +78,7 @@ def test_one_batch_can_hold_every_kind_of_operation(cluster) -> None:
     write_one(cluster, leader, b"pending", b"v")
     batch(cluster, follower, [put_item(b"k", b"v", idempotency_token=b"name")])
     cluster.run_for(0.5)
+
     results = batch(
         cluster,
         follower,
@@ -86,11 +91,13 @@ def test_one_batch_can_hold_every_kind_of_operation(cluster) -> None:
             get(b"pending", ALL),
         ],
     )
+
     assert [each.value for each in results[:3] if isinstance(each, Record)] == [b"v"] * 3
     assert [type(each) for each in results[3:6]] == [NotFound] * 3
     assert outcomes(results[3:6]) == [None] * 3
     assert outcomes(results[6:9]) == ["pending", "committed", "committed"]
     assert isinstance(results[9], Record)
+
     cluster.run_for(1.0)
     assert values(cluster, b"one") == [b"v"] * 3
 
@@ -98,13 +105,16 @@ def test_one_batch_can_hold_every_kind_of_operation(cluster) -> None:
 def test_isolated_leader_gives_unknown_outcomes_and_retry_applies_once(cluster) -> None:
     leader, _, _ = leader_and_followers(cluster)
     isolate(cluster, leader)
+
     pending = start_batch(
         cluster, leader, [put_item(b"k%d" % number, b"v", idempotency_token=b"%d" % number) for number in range(20)]
     )
     results = cluster.run(pending)
+
     assert {type(each) for each in results} == {DeadlineExceeded}
     assert set(outcomes(results)) == {"unknown"}
     assert len({id(each) for each in results}) == 20
+
     heal(cluster)
     again = batch(
         cluster, leader, [put_item(b"k%d" % number, b"v", idempotency_token=b"%d" % number) for number in range(20)]
@@ -114,18 +124,21 @@ def test_isolated_leader_gives_unknown_outcomes_and_retry_applies_once(cluster) 
 
 
 def test_minority_node_serves_only_level_one_operations(cluster) -> None:
-    _, _, far = leader_and_followers(cluster)
-    isolate(cluster, far)
+    _, _, isolated = leader_and_followers(cluster)
+    isolate(cluster, isolated)
     cluster.run_for(2.0)
+
     results = batch(
         cluster,
-        far,
+        isolated,
         [put_item(b"k", b"v"), put_item(b"l", b"v", ALL), put_item(b"one", b"v", ONE), get(b"k"), get(b"k", ONE)],
     )
+
     assert isinstance(results[0], (NoQuorum, NoLeader))
     assert isinstance(results[1], (NoQuorum, NoLeader, MembersUnreachable))
     assert outcomes(results) == ["not_applied", "not_applied", "pending", None, None]
     assert isinstance(results[4], NotFound)
+
     heal(cluster)
     assert values(cluster, b"one", QUORUM) == [b"v"] * 3
 
@@ -133,10 +146,13 @@ def test_minority_node_serves_only_level_one_operations(cluster) -> None:
 def test_leader_crash_during_forwarded_batch_keeps_replicas_consistent(cluster) -> None:
     leader, follower, _ = leader_and_followers(cluster)
     pending = start_batch(cluster, follower, [put_item(b"k", b"v"), put_item(b"l", b"v")], timeout_s=5.0)
+
     cluster.run_for(0.0005)
     cluster.kill(leader)
     results = cluster.run(pending)
+
     assert {type(each) for each in results} <= {DeadlineExceeded, WriteAnswer}
+
     cluster.start(leader)
     cluster.run_for(3.0)
     shown = values(cluster, b"k", QUORUM)
@@ -146,11 +162,13 @@ def test_leader_crash_during_forwarded_batch_keeps_replicas_consistent(cluster) 
 
 
 def test_level_all_is_refused_before_proposing_without_every_voter(cluster) -> None:
-    leader, _, far = leader_and_followers(cluster)
-    isolate(cluster, far)
+    leader, _, isolated = leader_and_followers(cluster)
+    isolate(cluster, isolated)
     cluster.run_for(2.0)
     before = cluster.node(leader).machine.applied_index
+
     results = batch(cluster, leader, [put_item(b"k", b"v", ALL), put_item(b"l", b"v", ALL), put_item(b"m", b"v")])
+
     assert outcomes(results) == ["not_applied", "not_applied", "committed"]
     assert cluster.node(leader).machine.applied_index == before + 1
 
@@ -159,10 +177,12 @@ def test_a_put_under_a_lease_is_attached_to_it(cluster) -> None:
     leader, follower, _ = leader_and_followers(cluster)
     lease = cluster.run(cluster.call(leader, lambda node: new_lease(node, 60_000, timeout_s=2.0)))
     leased = put_item(b"k", b"v", lease=lease)
+
     results = batch(
         cluster, follower, [leased, put_item(b"k", b"v", lease=lease + 77), leased._replace(level=ONE), get(b"k")]
     )
     assert [type(each).__name__ for each in results[:3]] == ["WriteAnswer", "LeaseNotFound", "BadRequest"]
+
     (record,) = batch(cluster, follower, [get(b"k")])
     assert isinstance(record, Record)
     assert record.lease == lease
@@ -172,5 +192,6 @@ def test_values_beyond_response_limit_are_refused_individually(cluster, monkeypa
     monkeypatch.setattr(limits, "BATCH_VALUES_BYTES_MAX", 250)
     leader, _, _ = leader_and_followers(cluster)
     batch(cluster, leader, [put_item(b"k%d" % number, bytes(100)) for number in range(4)])
+
     results = batch(cluster, leader, [get(b"k%d" % number) for number in range(4)] + [get(b"absent")])
     assert [type(each).__name__ for each in results] == ["Record", "Record", "TooLarge", "TooLarge", "NotFound"]

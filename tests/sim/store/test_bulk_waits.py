@@ -110,10 +110,12 @@ def run_until(cluster, condition):
         ("XADD {} * f v", "quorum", "XLEN {}", [1], 1),
         ("DEL {}", "quorum", "XLEN {}", [0], 1),
     ],
+    ids=["strings", "strings at ALL", "expiring strings", "hashes", "streams", "absent streams"],
 )
 def test_redis_pipelines(cluster, redis, write, level, reads, replies, round_trips):
     with within_round_trips(cluster, 5):  # the first may have to open the node's session
         redis(*for_each_name(write))
+
     redis(f"KV.LEVEL {level}")
     with within_round_trips(cluster, round_trips):
         assert redis(*for_each_name(reads)) == replies * ITEMS
@@ -143,8 +145,10 @@ def test_keyspace_subscriptions(cluster, follower):
 def test_etcd_keepalive_stream(cluster, follower):
     ids = [LEASES_FROM + lease for lease in grant_leases(cluster, follower)]
     unknown = 7
+
     with within_round_trips(cluster, 2):
         lines = post_lines(cluster, follower, "/v3/lease/keepalive", [{"ID": each} for each in (unknown, *ids)])
+
     renewed = [(int(line["result"]["ID"]), line["result"].get("TTL")) for line in lines]
     assert renewed == [(unknown, None), *((each, "5") for each in ids)]
 
@@ -153,8 +157,10 @@ def test_http_keepalive_stream(cluster, follower):
     leases = grant_leases(cluster, follower)
     unknown = max(leases) + 1
     documents = [*({"ids": [lease]} for lease in (unknown, *leases)), {"malformed": True}, {"ids": []}]
+
     with within_round_trips(cluster, 2):
         first, *renewed, last = post_lines(cluster, follower, "/v1/leases/keepalive", documents)
+
     assert first == {"leases": [], "gone": [unknown]}
     assert [[each["id"] for each in line["leases"]] for line in renewed] == [[lease] for lease in leases]
     assert last["status"] == 400
@@ -195,6 +201,7 @@ def test_catching_up(cluster, follower):
 
     cluster.kill(follower)
     cluster.run(cluster.call(cluster.leader(), write_an_entry_for_each_key))
+
     cluster.start(follower)
     run_until(cluster, lambda: cluster.node(cluster.leader()).engine.peer(follower) is not None)
     with within_round_trips(cluster, 3):
@@ -206,6 +213,7 @@ def test_commands_of_kv():
     with TableStore(nodes=3) as store:
         store.cluster.network.delay_s = (ROUND_TRIP_S / 2, ROUND_TRIP_S / 2)
         store.cluster.sync_s = dict.fromkeys(store.cluster.names, SYNC_S)
+
         for command, keys_after in [
             (f"kv import --format ndjson - <<< {lines}", ITEMS),
             ("kv export", ITEMS),

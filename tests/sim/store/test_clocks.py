@@ -94,8 +94,13 @@ def restart_all(cluster, ms):
 
 
 def create_stream_with_max_age(cluster):
-    execute(cluster, commands.stream(b"orders", stream_actions.Add(b"", pack_fields([b"n", b"1"]), None, 0)))
-    execute(cluster, commands.stream(b"orders", stream_actions.SetBounds(0, 0, 7_200_000, 1)))
+    execute(
+        cluster,
+        commands.stream(
+            b"orders", stream_actions.Add(id=b"", event=pack_fields([b"n", b"1"]), trim=None, must_exist=0)
+        ),
+    )
+    execute(cluster, commands.stream(b"orders", stream_actions.SetBounds(events=0, size=0, ms=7_200_000, discard=1)))
 
 
 @pytest.mark.parametrize("ms", long_except([SIX_HOURS_MS, -SIX_HOURS_MS], [SIX_HOURS_MS]))
@@ -104,20 +109,23 @@ def create_stream_with_max_age(cluster):
 def test_idempotency_keys_events_and_history_survive_a_clock_jump(cluster, ms, count, seconds):
     create_stream_with_max_age(cluster)
     assert idempotent_write(cluster) == 1
+
     jumping = (cluster.leader(), *others(cluster.leader()))[:count]
     jump_clocks(cluster, jumping, ms)
     keep_writing(cluster, seconds)
     jump_clocks(cluster, jumping, -ms)
     keep_writing(cluster, JUMP_ACCEPTED_AFTER_S + 3)
+
     assert idempotent_write(cluster) == 1
     assert len(leader_machine(cluster).streams.get(b"orders")) == 1
     assert abs(log_time_error_ms(cluster)) < 1_500
-    right = write(cluster, cluster.leader(), b"cfg", b"right").revision
+
+    right_revision = write(cluster, cluster.leader(), b"cfg", b"right").revision
     cluster.run_for(2.5)
-    then = now_ms(cluster)
+    before_mistake_ms = now_ms(cluster)
     cluster.run_for(2.5)
     write(cluster, cluster.leader(), b"cfg", b"mistake")
-    assert leader_machine(cluster).revision_at(then) == right
+    assert leader_machine(cluster).revision_at(before_mistake_ms) == right_revision
 
 
 def test_leader_inheriting_a_backward_step_steps_forward_again(cluster):
@@ -126,17 +134,21 @@ def test_leader_inheriting_a_backward_step_steps_forward_again(cluster):
     Unless it steps log time forward again, six hours would seem to pass.
     """
     idempotent_write(cluster)
-    old, successor, third = leader_and_followers(cluster)
-    jump_clocks(cluster, (old, third), -SIX_HOURS_MS)
-    before = running(cluster, old).engine.status().last_index
-    run_until(cluster, lambda: running(cluster, old).engine.status().last_index > before)
+    old_leader, successor, third = leader_and_followers(cluster)
+
+    jump_clocks(cluster, (old_leader, third), -SIX_HOURS_MS)
+    index_before = running(cluster, old_leader).engine.status().last_index
+    run_until(cluster, lambda: running(cluster, old_leader).engine.status().last_index > index_before)
+
     cluster.kill(third)
-    run_until(cluster, lambda: running(cluster, successor).engine.status().last_index > before)
-    cluster.kill(old)
-    assert running(cluster, successor).machine.applied_index == before
+    run_until(cluster, lambda: running(cluster, successor).engine.status().last_index > index_before)
+    cluster.kill(old_leader)
+    assert running(cluster, successor).machine.applied_index == index_before
+
     cluster.jump_clock(third, SIX_HOURS_MS)
     cluster.start(third)
     cluster.run_for(3.0)
+
     assert cluster.leader() == successor
     assert abs(log_time_error_ms(cluster)) < 1_500
     assert idempotent_write(cluster) == 1
@@ -155,6 +167,7 @@ def test_restart_with_clocks_ahead_keeps_idempotency_keys(cluster):
     idempotent_write(cluster)
     restart_all(cluster, SIX_HOURS_MS)
     assert abs(log_time_error_ms(cluster) - SIX_HOURS_MS) < 1_500
+
     cluster.run_for(50.0)
     assert idempotent_write(cluster) == 1
     cluster.run_for(12.0)
@@ -165,6 +178,7 @@ def test_restart_with_clocks_ahead_keeps_idempotency_keys(cluster):
 def test_a_restart_below_the_level_of_clock_steps_makes_one_unless_the_level_is_held(level):
     with closing(three_nodes(feature_level_max=1)) as cluster:
         idempotent_write(cluster)
+
         cluster.feature_levels_max = dict.fromkeys(NODES, level)
         restart_all(cluster, SIX_HOURS_MS)
         assert abs(log_time_error_ms(cluster) - SIX_HOURS_MS) < 1_500
@@ -174,22 +188,26 @@ def test_a_restart_below_the_level_of_clock_steps_makes_one_unless_the_level_is_
 def test_a_rolling_restart_of_an_idle_cluster_makes_no_clock_step(cluster):
     idempotent_write(cluster)
     cluster.run_for(limits.CLOCK_GAP_MS_MAX / 1000 + 5)
+
     for name in NODES * 2:
         cluster.kill(name)
         cluster.start(name)
         cluster.run_for(3.0)
+
     assert abs(log_time_error_ms(cluster)) < 1_500
     assert not has_stepped(cluster)
 
 
 def test_log_time_follows_clocks_after_restart_without_one_member(cluster):
     idempotent_write(cluster)
+
     for name in NODES:
         cluster.kill(name)
     jump_clocks(cluster, NODES, SIX_HOURS_MS)
     for name in NODES[:2]:
         cluster.start(name)
     cluster.run_for(4.0)
+
     assert abs(log_time_error_ms(cluster) - SIX_HOURS_MS) < 1_500
 
 
@@ -200,6 +218,7 @@ def test_level_one_write_replaces_value_stamped_by_wrong_clock(cluster):
     write(cluster, "n1", b"other", None, ALL)
     restart_all(cluster, -SIX_HOURS_MS)
     cluster.run_for(4.0)
+
     for key in (b"k", b"other"):
         sent = write_one(cluster, "n2", key, b"now")
         cluster.run_for(1.0)
@@ -214,11 +233,13 @@ def test_events_expire_after_the_pause_on_a_restored_snapshot(cluster):
     write(cluster, "n1", b"k", b"v", ALL)
     restart_all(cluster, -3_600_000)
     write(cluster, "n1", b"tick", b"v", ALL)
+
     loader = Machine.loader()
     for frame in leader_machine(cluster).snapshot():
         loader.add(frame)
     copy = loader.finish()
     assert copy.stamp_of(b"k") == leader_machine(cluster).stamp_of(b"k") < copy.get(b"k").stamp
+
     began = copy.last_stamp
     for after_ms, events in ((AGE_TRIM_PAUSE_MS - 10_000, 1), (AGE_TRIM_PAUSE_MS + 1_000, 0)):
         entry = commands.encode([commands.put(b"tick", b"")], began._replace(ms=began.ms + after_ms))
@@ -228,23 +249,26 @@ def test_events_expire_after_the_pause_on_a_restored_snapshot(cluster):
 
 def test_late_level_one_writes_do_not_distort_revision_lookup_by_time(cluster):
     leader, away, _ = leader_and_followers(cluster)
-    before = write(cluster, leader, b"cfg", b"right", ALL).revision
+    right_revision = write(cluster, leader, b"cfg", b"right", ALL).revision
     isolate(cluster, away)
     for number in range(5):
         write_one(cluster, away, b"late-%d" % number, b"v")
+
     cluster.run_for(1.5)
-    then = now_ms(cluster)
+    before_mistake_ms = now_ms(cluster)
     cluster.run_for(1.5)
     write(cluster, leader, b"cfg", b"mistake")
+
     heal(cluster)
-    assert leader_machine(cluster).revision == before + 6
-    assert leader_machine(cluster).revision_at(then) == before
+    assert leader_machine(cluster).revision == right_revision + 6
+    assert leader_machine(cluster).revision_at(before_mistake_ms) == right_revision
 
 
 def test_log_time_of_a_follower_advances_across_entries_without_a_new_stamp(cluster):
     leader, follower, _ = leader_and_followers(cluster)
     write(cluster, leader, b"k", b"v", ALL)
     cluster.run_for(3.0)
+
     node = running(cluster, follower)
     node._log_clock.on_applied(node.machine.last_stamp_time)
     assert node._log_clock.now_ms() == pytest.approx(now_ms(cluster), abs=500)
@@ -264,11 +288,13 @@ def test_new_leader_delays_writes_only_until_a_majority_confirms_its_clock(clust
     running(cluster, leader).clock_monitor.close()  # or it would correct the log time of its followers
     cluster.run_for(0.02)
     running(cluster, heir)._log_clock.set(now_ms(cluster) + 20_000)
+
     running(cluster, leader).engine.transfer(heir, lambda _error: None)
     run_until(cluster, lambda: cluster.leader() == heir)
-    began = cluster.time.now
+
+    began_s = cluster.time.now
     assert abs(log_time_error_ms(cluster)) < 500
-    assert cluster.time.now - began < 0.1
+    assert cluster.time.now - began_s < 0.1
 
 
 def restart_after_downtime(cluster):
@@ -332,7 +358,7 @@ def test_older_write_at_one_does_not_replace_the_first_write_after_a_downtime_on
     run_until(cluster, cluster.leader)
     write(cluster, cluster.leader(), b"k", b"newer", timeout_s=5.0)
 
-    heal(cluster, 15.0)
+    heal(cluster, seconds=15.0)
     assert value(cluster, "n1", b"k", timeout_s=5.0) == b"newer"
     assert receipt(cluster, "n1", older).state == "superseded"
 
@@ -381,6 +407,7 @@ def test_two_wrong_clocks_of_five_do_not_step_log_time(monkeypatch, delays_s):
     with closing(SimCluster((*NODES, "n4", "n5"), seed=1)) as cluster:
         cluster.start_all()
         cluster.run_for(2.0)
+
         write(cluster, "n3", b"k", b"v", ALL)
         jump_clocks(cluster, ("n1", "n2"), SIX_HOURS_MS)
         cluster.run_for(2 * JUMP_ACCEPTED_AFTER_S)

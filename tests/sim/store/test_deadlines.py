@@ -58,14 +58,15 @@ def test_short_time_to_live_is_kept_to_a_few_milliseconds(cluster):
 
 
 def test_first_ttl_of_a_new_cluster_is_a_deadline(cluster):
-    run = commands.atomic_batch((), [steps.Put((b"k",), b"v", 5_000)])
+    put_with_ttl = commands.atomic_batch((), [steps.Put((b"k",), b"v", ttl_ms=5_000)])
     machine = running(cluster, cluster.leader()).machine
-    call(cluster, lambda node: node.write(run, timeout_s=2.0), leader_and_followers(cluster)[1])
+    call(cluster, lambda node: node.write(put_with_ttl, timeout_s=2.0), leader_and_followers(cluster)[1])
     assert (machine.remaining_ms(b"k"), len(machine.leases)) == (5_000, 0)
 
 
 def test_remaining_ttl_survives_elections_and_clock_jumps(cluster):
     due = set_keys(cluster, HOUR_MS, b"k")
+
     for jump_ms in (0, 6 * HOUR_MS, -12 * HOUR_MS):
         for name in NODES:
             cluster.jump_clock(name, jump_ms)
@@ -73,6 +74,7 @@ def test_remaining_ttl_survives_elections_and_clock_jumps(cluster):
         replace_leader(cluster)
         for name in NODES:
             assert remaining_s(cluster, b"k", name) == pytest.approx(due - cluster.time.now, abs=0.1)
+
     assert not running(cluster, cluster.leader()).machine.deadlines.downtime_pending
 
 
@@ -83,6 +85,7 @@ def test_follower_with_a_fast_clock_does_not_drift_ahead_during_a_long_term():
     cluster.run_for(2.0)
     if cluster.leader() != "n1":
         call(cluster, lambda node: node.transfer_leader("n1", timeout_s=2.0))
+
     set_keys(cluster, HOUR_MS, b"k")
     cluster.run_for(20.0)
     assert remaining_s(cluster, b"k", "n3") >= remaining_s(cluster, b"k", "n1") - 0.003
@@ -92,11 +95,14 @@ def test_follower_with_a_fast_clock_does_not_drift_ahead_during_a_long_term():
 def test_downtime_is_later_deducted_from_old_ttls_but_not_from_new_ones(cluster):
     old_due = set_keys(cluster, HOUR_MS, b"old")
     lease = call(cluster, lambda node: new_lease(node, HOUR_MS, timeout_s=2.0))
+
     restart_all(cluster, down_s=600.0)
     assert remaining_s(cluster, b"old") > 3_590
+
     new_due = set_keys(cluster, 60_000, b"new")
     replace_leader(cluster)
     cluster.run_for(EXPIRY_CLOCK_LOG_S + 1)
+
     for left_s in (remaining_s(cluster, b"old"), lease_remaining_s(cluster, lease)):
         assert 0 < left_s - (old_due - cluster.time.now) < 3
     assert remaining_s(cluster, b"new") == pytest.approx(new_due - cluster.time.now, abs=0.1)
@@ -104,10 +110,12 @@ def test_downtime_is_later_deducted_from_old_ttls_but_not_from_new_ones(cluster)
 
 def test_wall_clocks_that_are_wrong_at_a_restart_can_be_corrected(cluster):
     due = set_keys(cluster, HOUR_MS, b"k")
+
     restart_all(cluster, wall_ms=6 * HOUR_MS)
     for name in NODES:
         cluster.jump_clock(name, -6 * HOUR_MS)
     cluster.run_for(EXPIRY_CLOCK_LOG_S + 1)
+
     assert not running(cluster, cluster.leader()).machine.deadlines.downtime_pending
     assert 0 <= remaining_s(cluster, b"k") - (due - cluster.time.now) < 3
 
@@ -123,8 +131,10 @@ def test_slow_wall_clocks_shorten_ttls_only_if_a_restart_corrects_them(cluster, 
     due = set_keys(cluster, HOUR_MS, b"k")
     if corrected_while_running:
         set_clocks(HOUR_MS // 2)
+
     restart_all(cluster, wall_ms=0 if corrected_while_running else HOUR_MS // 2)
     cluster.run_for(EXPIRY_CLOCK_LOG_S + 1)
+
     assert remaining_s(cluster, b"k") == pytest.approx(due - cluster.time.now - early_s, abs=3)
 
 
@@ -137,14 +147,17 @@ def test_surviving_node_follows_clock_of_restarted_majority(cluster):
     cluster.run_for(2.0)
     leader, survivor, other = leader_and_followers(cluster)
     isolate(cluster, survivor)
+
     for name in (leader, other):
         cluster.kill(name)
     cluster.run_for(20.0)
     cluster.start_all()
     cluster.run_for(2.0)
+
     due = set_keys(cluster, 15_000, b"lock")
     cluster.network.heal_all()
     cluster.run_for(3.0)
+
     call(cluster, lambda node: node.transfer_leader(survivor, timeout_s=2.0))
     assert remaining_s(cluster, b"lock", survivor) == pytest.approx(due - cluster.time.now, abs=0.1)
 
@@ -154,12 +167,14 @@ def test_shutdown_logs_the_expiry_clock_and_a_stall_does_not_delay_expiry():
     cluster.start_all()
     cluster.run_for(1.0)
     due = set_keys(cluster, HOUR_MS, b"k")
+
     cluster.pause("n1")
     cluster.run_for(5.0)
     cluster.resume("n1")
     cluster.run(cluster.stop("n1"))
     cluster.start("n1")
     cluster.run_for(1.0)
+
     assert remaining_s(cluster, b"k") == pytest.approx(due - cluster.time.now, abs=0.1)
     cluster.close()
 
@@ -169,8 +184,10 @@ def test_keys_due_together_expire_in_bounded_entries(cluster, monkeypatch):
     set_keys(cluster, 1_000, *(b"%d" % number for number in range(100)))
     node = running(cluster, cluster.leader())
     index = node.machine.applied_index
+
     cluster.run_for(1.5)
     assert (len(node.machine), node.machine.deadlines.expired_total, node.expiry.overdue_s) == (0, 100, 0)
+
     cluster.run_for(EXPIRY_CLOCK_LOG_S + 1)
     assert node.machine.applied_index == index + 10
 
@@ -179,10 +196,13 @@ def test_expiry_of_many_keys_keeps_two_entries_in_flight(cluster, monkeypatch):
     monkeypatch.setattr(limits, "KEYS_EXPIRED_AT_ONCE_MAX", 10)
     set_keys(cluster, 1_000, *(b"%d" % number for number in range(100)))
     cluster.network.delay_s = (0.02, 0.02)
-    node, in_flight = running(cluster, cluster.leader()), set()
+    node = running(cluster, cluster.leader())
+
+    in_flight = set()
     while len(node.machine):
         cluster.run_for(0.005)
         in_flight.add(node.engine.status().last_index - node.machine.applied_index)
+
     assert max(in_flight) == 2
 
 
@@ -190,6 +210,7 @@ def test_long_lease_keeps_remaining_time_through_elections(cluster):
     lease = call(cluster, lambda node: new_lease(node, HOUR_MS, timeout_s=2.0))
     due = cluster.time.now + 3_600
     cluster.run_for(2.0)
+
     for election in range(5):
         if election == 3:
             call(cluster, lambda node: node.keep_alive([lease], timeout_s=2.0), leader_and_followers(cluster)[1])
@@ -199,13 +220,15 @@ def test_long_lease_keeps_remaining_time_through_elections(cluster):
 
 
 def test_long_lease_survives_an_outage_that_blocks_renewal(cluster):
-    lease = call(cluster, lambda node: new_lease(node, 5_000, timeout_s=2.0))
+    lease = call(cluster, lambda node: new_lease(node, ttl_ms=5_000, timeout_s=2.0))
     cluster.run_for(2.0)
+
     cluster.partition(*([name] for name in NODES))
     cluster.run_for(8.0)
     cluster.network.heal_all()
     run_until(cluster, lambda: cluster.leader() is not None)
     cluster.run_for(1.0)
+
     assert call(cluster, lambda node: node.keep_alive([lease], timeout_s=2.0)) == [5_000]
 
 
@@ -213,17 +236,21 @@ def test_ttl_leases_become_deadlines_once_every_member_supports_deadlines(reques
     monkeypatch.setattr("kvstore.node.leases.leases.LEASES_CHECKPOINTED_AT_ONCE_MAX", 7)
     cluster = SimCluster(NODES)
     request.addfinalizer(cluster.close)
-    cluster.priorities["n1"], cluster.feature_levels_max["n2"] = 100, DEADLINES - 1
+    cluster.priorities["n1"] = 100
+    cluster.feature_levels_max["n2"] = DEADLINES - 1
     cluster.start_all()
     run_until(cluster, lambda: cluster.leader() == "n1")
+
     due = set_keys(cluster, HOUR_MS, *(b"__db1__:%d" % number for number in range(20)))
     cluster.run_for(3.0)
     machine = running(cluster, "n1").machine
     assert (machine.feature_level, len(machine.leases)) == (DEADLINES - 1, 20)
+
     cluster.kill("n2")
     cluster.feature_levels_max.clear()
     cluster.start("n2")
     cluster.run_for(4.0)
+
     assert (machine.feature_level, len(machine.leases), machine.deadlines.key_count) == (LEVEL, 0, 20)
     assert remaining_s(cluster, b"__db1__:0", "n2") == pytest.approx(due - cluster.time.now, abs=0.1)
     assert cluster.converged()
@@ -232,9 +259,11 @@ def test_ttl_leases_become_deadlines_once_every_member_supports_deadlines(reques
 def test_idle_leader_continues_an_eviction(cluster, monkeypatch):
     monkeypatch.setattr("kvstore.state.effects.eviction_policies._KEYS_EVICTED_AT_ONCE_MAX", 10)
     set_keys(cluster, HOUR_MS, *(b"__db2__:%d" % number for number in range(100)))
+
     for setting in (("db2_evict", 1), ("db2_bytes_max", 2_000)):
         call(cluster, lambda node, setting=setting: node.write(commands.set_setting(*setting), timeout_s=2.0))
     cluster.run_for(1.0)
+
     assert [len(running(cluster, name).machine) for name in NODES] == [4] * 3
 
 
@@ -242,9 +271,11 @@ def test_write_at_level_one_outlives_the_expiry_of_the_value_that_it_replaced(cl
     leader, away, _ = leader_and_followers(cluster)
     set_keys(cluster, 1_000, b"k")
     cluster.run_for(0.2)
+
     isolate(cluster, away)
     receipt = write_one(cluster, away, b"k", b"new")
     cluster.run_for(1.5)
     assert value(cluster, leader, b"k") is None
+
     heal(cluster)
     assert (values(cluster, b"k"), states(cluster, receipt)) == ([b"new"] * 3, ["committed"] * 3)

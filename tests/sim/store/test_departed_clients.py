@@ -67,6 +67,7 @@ def held_writes(site):
     node = site.cluster.node(site.holder)
     with patch.object(node, "submit", hold), patch.object(node._writes, "submit", hold):
         yield held
+
     loop = site.cluster.processes[site.holder].loop
     for pending in held:
         loop.call_soon(pending.on_result, [Overloaded("held")] * pending.count, 0, NO_ACKS)
@@ -101,7 +102,7 @@ def test_write_is_abandoned_once_its_client_has_left(site, path, cancels):
 
 def test_write_of_a_cancelled_coroutine_is_abandoned(site):
     async def submit(node):
-        return [submit_future(node, [commands.put(key, b"")], Level.QUORUM, 0.0) for key in (b"a", b"b")]
+        return [submit_future(node, [commands.put(key, b"")], Level.QUORUM, deadline=0.0) for key in (b"a", b"b")]
 
     with held_writes(site) as held:
         _, second = run_in_main_process(site, submit(site.cluster.node(site.holder)))
@@ -128,6 +129,7 @@ def test_writes_of_a_frozen_worker_count_as_abandoned(site):
 @pytest.mark.parametrize(
     ("path", "keys", "reply", "values"),
     [("Redis SETEX", "xy", b"+OK\r\n", [None, "1"]), ("Redis APPEND", "zz", b":1\r\n", ["1", "1"])],
+    ids=["different keys", "same key"],
 )
 def test_shared_redis_batch_runs_again_without_the_client_that_has_left(site, path, keys, reply, values):
     with held_writes(site) as held:

@@ -66,9 +66,11 @@ def assert_refuses(cluster, name):
         lambda node: node.remaining_ms([1], timeout_s=1.0),
         lambda node: node.transfer_leader(None, timeout_s=1.0),
     ]
+
     for request in requests:
         with pytest.raises(NotAVoter):
             cluster.run(cluster.call(name, request))
+
     for level in (ONE, QUORUM, ALL):
         with pytest.raises(NotAVoter):
             value(cluster, name, b"k", level)
@@ -81,14 +83,17 @@ def test_diverged_member_refuses_requests_and_cannot_lead(cluster, role):
     name = leader_and_followers(cluster)[role]
     diverge(cluster, name)
     assert fenced_after_checks(cluster) == [name]
+
     cluster.run_for(0.1)  # less than an election timeout
     leader = cluster.leader()
     assert leader in others(name)
     assert_refuses(cluster, name)
+
     with pytest.raises(MembershipRefused, match="differs"):
         cluster.run(cluster.call(leader, lambda node: node.transfer_leader(name, timeout_s=2.0)))
     assert value(cluster, leader, b"k") == b"right"
     assert alarms(cluster, leader) == {("divergence", name)}
+
     cluster.kill(leader)
     cluster.run_for(3.0)
     assert cluster.leader() is None
@@ -101,11 +106,13 @@ def test_fence_survives_a_power_loss_without_any_peer(cluster, disk_fails):
         with mock.patch.object(cluster.disks["n3"], "open", side_effect=OSError(errno.ENOSPC, "full")):
             assert fenced_after_checks(cluster) == ["n3"]
     assert fenced_after_checks(cluster) == ["n3"]
+
     for name in NODES:
         cluster.power_off(name)
     cluster.start("n3")
     cluster.run_for(0.5)
     assert_refuses(cluster, "n3")
+
     cluster.start("n1")
     cluster.run_for(3.0)
     assert cluster.leader() is None, "it neither votes nor wins a vote"
@@ -116,6 +123,7 @@ def test_writes_at_level_one_reach_the_log_before_the_fence(cluster):
     leader, name, _ = leader_and_followers(cluster)
     diverge(cluster, name)
     cluster.network.extra_s[name, leader] = 0.1
+
     checked = check(cluster, name)
     cluster.run_for(0.03)
     keys = [b"first batch", b"second batch"]
@@ -123,6 +131,7 @@ def test_writes_at_level_one_reach_the_log_before_the_fence(cluster):
         write_one(cluster, name, key, b"v")
     cluster.run(checked)
     cluster.run_for(1.0)
+
     assert_refuses(cluster, name)
     assert [value(cluster, leader, key) for key in keys] == [b"v", b"v"]
 
@@ -132,11 +141,13 @@ def test_replacing_the_member_ends_the_fence_and_the_alarms(cluster):
     diverge(cluster, name)
     assert alarms(cluster, leader) == {("divergence", name)}
     assert fenced_after_checks(cluster) == [name]
-    assert cluster.run(cluster.call(leader, lambda node: node.membership.remove(name, 2.0))) == 0
+
+    assert cluster.run(cluster.call(leader, lambda node: node.membership.remove(name, timeout_s=2.0))) == 0
     cluster.wipe(name)
-    cluster.run(cluster.call(leader, lambda node: node.membership.add(name, f"{name}:8481", 2.0)))
+    cluster.run(cluster.call(leader, lambda node: node.membership.add(name, f"{name}:8481", timeout_s=2.0)))
     cluster.start(name)
     cluster.run_for(8.0)
+
     assert fenced_after_checks(cluster) == []
     assert value(cluster, name, b"k", ALL) == b"right"
     assert alarms(cluster, leader) == set()
@@ -161,6 +172,7 @@ def test_one_voter_cannot_fence_another(cluster):
     cluster.kill(stopped)
     assert fenced_after_checks(cluster, [leader, follower]) == []
     assert alarms(cluster, leader) == {("divergence", follower)}  # a tie, in which the leader prefers its own data
+
     cluster.start(stopped)
     cluster.run_for(2.0)
     assert fenced_after_checks(cluster) == [leader]
@@ -187,22 +199,27 @@ def test_only_a_majority_at_one_index_disagrees(own, voters, expected):
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(30))
 def test_faults_and_membership_changes_fence_no_member(seed, monkeypatch):
+    verdicts = []
+
     async def check_often(node):
         while True:
             await asyncio.sleep(0.2)
             await node.divergence.run_once()
 
-    def start(node, *arguments, original=SimNode.start):
-        original(node, *arguments)
+    original_start = SimNode.start
+
+    def start(node, *arguments):
+        original_start(node, *arguments)
         node.checks = node._loop.create_task(check_often(node))
 
     def record(own, voters):
         verdicts.append(find_disagreement(own, voters))
 
-    verdicts = []
     silence_logs()
     monkeypatch.setattr(SimNode, "start", start)
     monkeypatch.setattr(divergence, "find_disagreement", record)
+
     plans = (make_schedule(each, members=True) for each in count(100 * seed))
-    assert Run(next(plan for plan in plans if not plan.has_fault(*DISK_COPIES))).execute().problem is None
+    plan = next(plan for plan in plans if not plan.has_fault(*DISK_COPIES))
+    assert Run(plan).execute().problem is None
     assert set(verdicts) == {None}

@@ -48,6 +48,7 @@ def append_uncommitted_reading(cluster):
     isolate(cluster, absent)
     call(cluster, lambda node: node.transfer_leader(heir, timeout_s=2.0))
     run_until(cluster, lambda: cluster.leader() == heir)
+
     cluster.partition(*([name] for name in NODES))
     start_write(cluster, heir, b"uncommitted", b"").add_done_callback(lambda done: done.exception())
     cluster.run_for(0.05)
@@ -68,6 +69,7 @@ def test_leader_that_is_elected_again_counts_the_outage(cluster, due):
     cluster.kill(restarted)
     cluster.kill(dead)
     cluster.run_for(OUTAGE_S)
+
     cluster.start(restarted)
     elect(cluster, survivor, restarted)
     assert_leader_is_on_time(cluster, due)
@@ -77,10 +79,12 @@ def apply_old_entry_at_a_follower(cluster):
     """Returns the leader, a follower that has just applied a reading from before an outage, and the third node."""
     leader, voter, follower = append_uncommitted_reading(cluster)
     cluster.run_for(OUTAGE_S)
+
     for name in (voter, follower):
         cluster.network.reset(leader, name)  # or TCP would deliver the leader's old messages
     elect(cluster, leader, voter)
     cluster.run_for(0.1)
+
     # The follower is to get the leader's entries, but not its clock.
     running(cluster, leader).clock_monitor.close()
     cluster.network.heal_all()
@@ -104,26 +108,31 @@ def test_outage_that_no_voter_can_measure_counts_as_downtime(cluster, due):
     leader, follower, voter = apply_old_entry_at_a_follower(cluster)
     cluster.kill(leader)
     cluster.kill(voter)
+
     cluster.start(voter)
     elect(cluster, follower, voter)
     cluster.run_for(1.0)
+
     assert remaining_s(cluster, b"k") > due - cluster.time.now + OUTAGE_S
     assert running(cluster, follower).machine.deadlines.downtime_pending
 
 
 def test_restarted_leader_takes_the_clock_from_a_voter_that_stayed_up(cluster, due):
-    lease = call(cluster, lambda node: new_lease(node, 600_000, timeout_s=2.0))
+    lease = call(cluster, lambda node: new_lease(node, ttl_ms=600_000, timeout_s=2.0))
     lease_due = cluster.time.now + 600
+
     restarted, survivor, dead = leader_and_followers(cluster)
     isolate(cluster, survivor)
     write(cluster, restarted, b"longer", b"log")
     cluster.kill(restarted)
     cluster.kill(dead)
     cluster.run_for(OUTAGE_S)
+
     cluster.network.reset(restarted, survivor)
     cluster.start(restarted)
     cluster.run_for(0.1)
     elect(cluster, restarted, survivor)
+
     assert_leader_is_on_time(cluster, due)
     assert lease_remaining_s(cluster, lease) == pytest.approx(lease_due - cluster.time.now, abs=0.1)
 
@@ -132,8 +141,10 @@ def test_leader_sends_its_clock_to_followers_while_keys_have_deadlines(cluster, 
     leader, follower, _ = leader_and_followers(cluster)
     cluster.kill(follower)
     cluster.run_for(1.0)
+
     cluster.start(follower)
     cluster.run_for(2.0)
+
     assert running(cluster, leader).expiry_clock.reading_for_followers() is not None
     assert_on_time(cluster, due, follower)
 

@@ -17,7 +17,7 @@ def test_writes_that_time_out_or_are_refused_leave_no_cycles(cluster, no_cycle_c
 
     async def put(node, timeout_s):
         try:
-            await node.write(commands.put(b"key", value, None), level=level, timeout_s=timeout_s)
+            await node.write(commands.put(b"key", value, condition=None), level=level, timeout_s=timeout_s)
         except KvError as error:
             return error.code
 
@@ -28,12 +28,15 @@ def test_writes_that_time_out_or_are_refused_leave_no_cycles(cluster, no_cycle_c
     for name in (leader, follower):
         cluster.node(name).quota.bytes_max = 0
     codes = put_everywhere(2.0)
+
     cluster.node(leader).quota.bytes_max = 1 << 30
     isolate(cluster, leader)
     isolate(cluster, follower)
     codes |= put_everywhere(0.05)
+
     cluster.run_for(3.0)
     codes |= put_everywhere(0.05)
     assert {"storage_full", "timeout", "no_quorum"} <= codes
+
     cluster.run_for(1.0)
     assert sys.getrefcount(value) == references

@@ -34,6 +34,7 @@ def test_no_request_fails_under_load(voters, round_trip_s, role, event):
     cluster = new_cluster(voters, round_trip_s)
     cluster.start_all()
     cluster.run_for(3.0)
+
     leader = cluster.leader()
     others = sorted(cluster.names, key=lambda name: name != leader)
     victim = others.pop(0 if role == "leader" else 1)
@@ -46,7 +47,7 @@ def test_no_request_fails_under_load(voters, round_trip_s, role, event):
         except Discarded:
             assert name == victim == leader
         else:
-            acknowledged[key] = (answer.revision, 1)
+            acknowledged[key] = (answer.revision, 1)  # version 1: applied exactly once
 
     async def send_requests(name, number):
         await asyncio.sleep(number / 100)
@@ -65,6 +66,7 @@ def test_no_request_fails_under_load(voters, round_trip_s, role, event):
         cluster.run(load())
         cluster.run_for(1.0)
         stored, _, _ = cluster.node(others[0]).machine.range(b"k", b"l", limit=1_000, bytes_max=1 << 20)
+
     assert {key: (record.mod_revision, record.version) for key, record in stored} == acknowledged
 
 
@@ -129,6 +131,7 @@ def has_succeeded(path, response):
     if "HTTP/2" not in path:
         return response.startswith(b"HTTP/1.1 2")
 
+    # Skip to the first DATA frame. A frame's header has 9 bytes, and starts with its length (3) and type (1).
     while response and response[3] != frames.DATA:  # an error of gRPC has none
         response = response[9 + int.from_bytes(response[:3]) :]
     return bool(response) and b'"code"' not in response

@@ -23,8 +23,8 @@ VALID = commands.put(b"k", b"v")
 INVALID = (
     commands.auth(ROLE_ADD, "app\n"),  # is not well formed
     commands.put(b"k", b"v", idempotency_token=b""),
-    commands.put(b"k", b"v", -3),  # cannot be decoded
-    commands.put(b"k", b"v", 1 << 64),  # cannot be encoded
+    commands.put(b"k", b"v", condition=-3),  # cannot be decoded
+    commands.put(b"k", b"v", condition=1 << 64),  # cannot be encoded
     commands.open_session("\udcff"),
     commands.set_setting("later_setting", 1),
     commands.set_setting("feature_level", 1_000),
@@ -63,6 +63,7 @@ def test_invalid_write_is_refused_without_those_that_arrive_with_it(cluster, at_
 
     cluster.run(cluster.call_worker(cluster.workers[name], write) if in_worker else cluster.call(name, write))
     cluster.run_for(1)
+
     assert cluster.converged()
     assert cluster.node(name).machine.get(b"k").version == 3 * len(Level) * len(INVALID)
     assert cluster.node(name).writes_pending == (0, 0)
@@ -71,9 +72,11 @@ def test_invalid_write_is_refused_without_those_that_arrive_with_it(cluster, at_
 @pytest.mark.parametrize("level", [Level.ONE, Level.QUORUM])
 def test_follower_refuses_only_the_write_that_is_beyond_the_leaders_limits(cluster, level):
     follower = next(name for name in cluster.names if name != cluster.leader())
-    requests = [[commands.put(b"", b"v")], [VALID]]
+    requests = [[commands.put(key=b"", value=b"v")], [VALID]]
+
     refused, _ = cluster.run(cluster.call(follower, lambda node: submit_together(node, requests, level)))
     cluster.run_for(1)
+
     assert isinstance(refused, BadRequest)
     assert cluster.node(cluster.leader()).machine.get(b"k").value == b"v"
 
@@ -83,21 +86,26 @@ def test_invalid_proposals_of_the_leader_itself_are_refused(cluster):
         with pytest.raises(BadRequest):
             await node._proposals.add(commands.expire_keys(-1))
         with pytest.raises(BadRequest):
-            await node._proposals.add_hints([commands.HintedDelete(b"k", 1, 0, b"")], commands.Origin("n2", 1, 0, 1))
+            await node._proposals.add_hints(
+                [commands.HintedDelete(b"k", ms=1, counter=0, idempotency_key=b"")],
+                commands.Origin("n2", epoch=1, previous_epoch=0, first_sequence=1),
+            )
         return await node.write(VALID, timeout_s=5)
 
     assert cluster.run(cluster.call(cluster.leader(), propose)).result.status == APPLIED
 
 
 def test_long_group_name_is_refused_unless_an_earlier_version_has_stored_it(cluster):
-    create = commands.stream(b"s", stream_actions.CreateGroup(b"g" * 257, b"", -1, 1))
+    create = commands.stream(b"s", stream_actions.CreateGroup(b"g" * 257, after=b"", read=-1, create_stream=1))
 
     async def write(node):
         with pytest.raises(BadRequest, match="group name may have at most 256"):
             await node.write(create, timeout_s=5)
+
         await node._proposals.add(create)
         with pytest.raises(BadRequest, match="consumer name"):
             await node.write(commands.stream(b"s", stream_actions.CreateConsumer(b"g" * 257, b"c" * 257)), timeout_s=5)
+
         await node.write(commands.stream(b"s", stream_actions.DestroyGroup(b"g" * 257)), timeout_s=5)
         assert not node.machine.streams.get(b"s").groups
 
@@ -120,17 +128,19 @@ def variants(part):
 @pytest.mark.parametrize("full", long_except([False, True], [True]))
 def test_no_invalid_argument_fails_the_estimates_that_precede_the_gate(full):
     samples = [op for op in OPERATIONS if type(op) is not commands.AtomicBatch or len(op.steps) < len(STEPS)]
-    samples += [commands.atomic_batch([steps.Guard(b"k", 5, 7, b"")], [step]) for step in STEPS]
+    samples += [commands.atomic_batch([steps.Guard(b"k", revision=5, version=7, mark=b"")], [step]) for step in STEPS]
     data = [op for op in OPERATIONS if type(op) is commands.ChangeStream and not operations.frees_room(op)]
     data += [commands.atomic_batch([], [step for step in STEPS if isinstance(step, steps.Push | steps.Score)])]
     invalid = [[op] for sample in samples for op in variants(sample) if gate.refusal(op)]
     assert len(invalid) > 500
+
     with closing(SimCluster(["n1"])) as cluster:
         cluster.start_all()
         cluster.run_for(2)
         cluster.run(cluster.call("n1", lambda node: submit_together(node, [data])))
         if full:
             cluster.node("n1").quota.bytes_max = 1
+
         for ops in invalid:
             (result,) = cluster.run(cluster.call("n1", lambda node, ops=ops: submit_together(node, [ops])))
             assert result.outcome == "not_applied"

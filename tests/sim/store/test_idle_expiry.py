@@ -25,6 +25,7 @@ def single_node(feature_level_max=None):
         cluster.feature_levels_max["n1"] = feature_level_max
     cluster.start_all()
     cluster.run_for(2.0)
+
     execute(cluster, commands.set_setting(IDEMPOTENCY_WINDOW_MS, WINDOW_S * 1000))
     execute(cluster, commands.set_setting(SESSION_WINDOW_MS, WINDOW_S * 1000))
     return closing(cluster)
@@ -46,20 +47,23 @@ def test_named_writes_at_level_one_are_accepted_again_under_a_new_leader(cluster
     execute(cluster, commands.set_setting(IDEMPOTENCY_WINDOW_MS, WINDOW_S * 1000))
     for name in cluster.names:
         running(cluster, name).machine._contents.settings[IDEMPOTENCY_KEYS_MAX] = 1  # no operation can set it
-    write_one(cluster, follower, b"key", b"1", b"first")
+
+    write_one(cluster, follower, b"key", b"1", idempotency_token=b"first")
     cluster.run_for(0.5)
     cluster.kill(leader)
 
     cluster.run_for(WINDOW_S - 1)
     with pytest.raises(Overloaded):
-        write_one(cluster, follower, b"key", b"2", b"second")
+        write_one(cluster, follower, b"key", b"2", idempotency_token=b"second")
 
     cluster.run_for(2.5)
-    write_one(cluster, follower, b"key", b"2", b"second")
+    write_one(cluster, follower, b"key", b"2", idempotency_token=b"second")
 
 
 @pytest.mark.parametrize(
-    "op", [commands.open_session(""), commands.put(b"key", b"1", None, b"name")], ids=["session", "idempotency key"]
+    "op",
+    [commands.open_session(""), commands.put(b"key", b"1", condition=None, idempotency_token=b"name")],
+    ids=["session", "idempotency key"],
 )
 def test_expiry_takes_one_entry_when_it_is_due(op):
     with single_node() as cluster:
@@ -75,8 +79,11 @@ def test_expiry_takes_one_entry_when_it_is_due(op):
 def test_store_that_is_full_of_old_events_accepts_writes_again():
     with single_node() as cluster:
         event = pack_fields([b"data", bytes(2_000)])
-        execute(cluster, commands.stream(b"orders", stream_actions.Add(b"", event, None, 0)))
-        execute(cluster, commands.stream(b"orders", stream_actions.SetBounds(0, 0, WINDOW_S * 1000, 1)))
+        execute(cluster, commands.stream(b"orders", stream_actions.Add(id=b"", event=event, trim=None, must_exist=0)))
+        execute(
+            cluster,
+            commands.stream(b"orders", stream_actions.SetBounds(events=0, size=0, ms=WINDOW_S * 1000, discard=1)),
+        )
         node = running(cluster, "n1")
         node.quota.bytes_max = node.machine.data_bytes
         with pytest.raises(StorageFull):

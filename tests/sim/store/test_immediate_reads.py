@@ -11,6 +11,7 @@ def test_pending_write_is_shown_at_one_but_not_at_quorum():
         write(cluster, name, b"k", b"committed")
         isolate(cluster, name)
         write_one(cluster, name, b"k", b"pending")
+
         node = running(cluster, name)
         for level, expected in ((ONE, b"pending"), (QUORUM, b"committed")):
             assert node.record_now(b"k", level).value == expected

@@ -27,11 +27,18 @@ IN_FLIGHT_S = 0.1
 
 
 def pop_op(token, count=1):
-    return commands.atomic_batch((), [steps.Pop((b"jobs",), steps.LIST, 1, count, 0)], token)
+    return commands.atomic_batch((), [steps.Pop((b"jobs",), steps.LIST, left=1, count=count, hold_ms=0)], token)
+
+
+def session_token(session, *, sequence, floor):
+    """The idempotency token of a write in a session. It confirms the results before `floor`."""
+    return session, sequence, floor
 
 
 def job_of(result):
-    ((_, (_, jobs, _)),) = steps.unpack_results(result.detail)
+    (pop_result,) = steps.unpack_results(result.detail)
+    _error, popped = pop_result
+    _, jobs, _ = popped
     return jobs[0]
 
 
@@ -140,6 +147,7 @@ def test_client_of_each_protocol_gets_its_job(taker, size, loss, has_workers):
     with closing(Jobs(kind=SimClusterWithWorkers if has_workers else SimCluster)) as site, deterministic(site.cluster):
         for command in ["INCR opens-the-session", *set_up]:
             site.redis(*command.replace("JOB", job).split())
+
         site.hold_responses()
         request = site.start(take(site))
         assert not request.done()
@@ -151,7 +159,7 @@ def test_client_of_each_protocol_gets_its_job(taker, size, loss, has_workers):
 
 
 def test_deposed_leader_returns_the_job_to_its_own_client(site):
-    (job,) = site.push(1)
+    (job,) = site.push(count=1)
     connection = site.run(site.protocols.connect(site.leader))
     site.run(connection.call("INCR", "opens-the-session"))
     for follower in (site.holder, site.other):
@@ -163,7 +171,7 @@ def test_deposed_leader_returns_the_job_to_its_own_client(site):
 
 def test_follower_that_catches_up_from_a_snapshot_gets_the_job_from_the_leader():
     with closing(Jobs(snapshot_log_bytes=1_000, log_keep_bytes=0, election_s_max=3.0)) as site:
-        _, job = site.push(2)
+        _, job = site.push(count=2)
         site.run(site.pop(b"earlier"))
         site.hold_responses()
         pop = site.start(site.pop(b"name"))
@@ -177,7 +185,7 @@ def test_follower_that_catches_up_from_a_snapshot_gets_the_job_from_the_leader()
 
 
 def test_follower_has_the_job_if_the_leader_has_not_cached_it(site):
-    (job,) = site.push(1)
+    (job,) = site.push(count=1)
     site.run(site.pop(b"name"))
     site.cache_of(site.leader).clear()
 
@@ -188,7 +196,7 @@ def test_follower_has_the_job_if_the_leader_has_not_cached_it(site):
 
 
 def test_follower_that_has_applied_the_write_needs_no_response(site, monkeypatch):
-    (job,) = site.push(1)
+    (job,) = site.push(count=1)
     monkeypatch.setattr(site.cluster.node(site.holder)._calls, "on_message", lambda *_: None)
 
     assert site.run(site.pop(b"name")) == job
@@ -196,9 +204,9 @@ def test_follower_that_has_applied_the_write_needs_no_response(site, monkeypatch
 
 def test_retry_gets_its_own_job_at_any_node_until_the_result_expires(site, monkeypatch):
     monkeypatch.setattr(limits, "LARGE_RESULT_AGE_S_MAX", 1.0)
-    jobs = site.push(3)
+    jobs = site.push(count=3)
     session = site.open_session()
-    tokens = [(session, 1, 1), b"name", (session, 2, 1)]
+    tokens = [session_token(session, sequence=1, floor=1), b"name", session_token(session, sequence=2, floor=1)]
     for name in site.cluster.names:
         assert [site.run(site.pop(token, at=name, level=ALL)) for token in tokens] == jobs
     with pytest.raises(IdempotencyConflict):
@@ -211,16 +219,17 @@ def test_retry_gets_its_own_job_at_any_node_until_the_result_expires(site, monke
 
 def test_full_cache_drops_confirmed_results_and_then_the_oldest(site, monkeypatch):
     monkeypatch.setattr(limits, "LARGE_RESULTS_BYTES_MAX", LARGE * 5 // 2)
-    jobs = site.push(5)
-    oldest = (site.open_session(), 1, 1)
+    jobs = site.push(count=5)
+    oldest = session_token(site.open_session(), sequence=1, floor=1)
     site.run(site.pop(oldest))
+
     busy = site.open_session()
     for sequence in (1, 2, 3):
-        site.run(site.pop((busy, sequence, sequence)))
+        site.run(site.pop(session_token(busy, sequence=sequence, floor=sequence)))
     assert site.run(site.pop(oldest)) == jobs[0]
 
     assert site.run(site.pop(b"newest")) == jobs[4]
-    assert site.run(site.pop((busy, 3, 3))) == jobs[3]
+    assert site.run(site.pop(session_token(busy, sequence=3, floor=3))) == jobs[3]
     with pytest.raises(IdempotencyExpired):
         site.run(site.pop(oldest))
 
@@ -243,7 +252,7 @@ def test_results_that_exceed_one_frame_arrive_without_a_timeout(site, monkeypatc
 
 @pytest.mark.parametrize("size", long_except([SMALL, LARGE], [SMALL]))
 def test_final_pop_gets_an_error_if_the_election_outlasts_it(site, size):
-    site.push(1, size)
+    site.push(count=1, size=size)
     site.hold_responses()
     request = site.start(site.connection.request(("MULTI",), ("LPOP", "jobs"), ("EXEC",), timeout_s=10.0))
     site.lose_leader()

@@ -27,12 +27,12 @@ def other_than(name: str | None) -> str:
 def grant(cluster: SimCluster, name: str, key: bytes, ttl_s: float = TTL_S) -> int:
     """A lease with one key."""
 
-    async def do(node: Node) -> int:
+    async def grant_and_put(node: Node) -> int:
         lease = await new_lease(node, round(ttl_s * 1000), timeout_s=2.0)
         await node.put(key, b"v", level=Level.QUORUM, lease=lease, timeout_s=2.0)
         return lease
 
-    return cluster.run(cluster.call(name, do))
+    return cluster.run(cluster.call(name, grant_and_put))
 
 
 def keep_alive(cluster: SimCluster, name: str, *leases: int, timeout_s: float = 2.0) -> list[int]:
@@ -49,6 +49,7 @@ def test_unrenewed_lease_expires_with_its_keys_on_time(cluster: SimCluster) -> N
     grant(cluster, other_than(cluster.leader()), b"k")
     cluster.run_for(TTL_S - 0.5)
     assert exists(cluster, b"k")
+
     cluster.run_for(1.0)
     assert not exists(cluster, b"k")
     digests = {digest for _, digest in cluster.digests().values()}
@@ -58,10 +59,10 @@ def test_unrenewed_lease_expires_with_its_keys_on_time(cluster: SimCluster) -> N
 def put_with_ttl(cluster: SimCluster, name: str, key: bytes, ttl_s: float = TTL_S) -> None:
     """A key with a time to live of its own."""
 
-    async def do(node: Node) -> None:
+    async def put(node: Node) -> None:
         await node.put(key, b"v", level=Level.QUORUM, ttl_ms=round(ttl_s * 1000), timeout_s=2.0)
 
-    cluster.run(cluster.call(name, do))
+    cluster.run(cluster.call(name, put))
 
 
 def test_key_ttl_counts_from_last_put_across_leader_changes(cluster: SimCluster) -> None:
@@ -72,27 +73,29 @@ def test_key_ttl_counts_from_last_put_across_leader_changes(cluster: SimCluster)
     cluster.run_for(TTL_S - 0.5)
     assert exists(cluster, b"k")
     assert cluster.run(cluster.call(follower, lambda node: node.view(queries.leases(), timeout_s=2.0))) == [2]
-    old = cluster.leader()
-    assert old is not None
-    cluster.kill(old)
+
+    old_leader = cluster.leader()
+    assert old_leader is not None
+    cluster.kill(old_leader)
     cluster.run_for(TTL_S - 0.5)
-    assert exists(cluster, b"k", other_than(old))
+    assert exists(cluster, b"k", other_than(old_leader))
     cluster.run_for(3.0)
-    assert not exists(cluster, b"k", other_than(old))
-    cluster.start(old)
+    assert not exists(cluster, b"k", other_than(old_leader))
+    cluster.start(old_leader)
 
 
 def test_repeated_ttl_puts_leak_no_timers(cluster: SimCluster) -> None:
     leader = cluster.leader()
     assert leader is not None
 
-    async def many(node: Node) -> None:
+    async def put_repeatedly(node: Node) -> None:
         for _ in range(30):
             ops = [put_item(b"k", b"v", ttl_ms=86_400_000)] * 100
             answers = await batch_of(node, ops, timeout_s=2.0)
             assert {type(answer) for answer in answers} == {WriteAnswer}
 
-    cluster.run(cluster.call(leader, many))
+    cluster.run(cluster.call(leader, put_repeatedly))
+
     node = running_node(cluster, leader)
     assert len(node.machine.leases) == 1
     timers = node.leases._timers
@@ -106,6 +109,7 @@ def test_a_lease_that_is_kept_alive_by_any_node_stays(cluster: SimCluster) -> No
         cluster.run_for(TTL_S - 1.0)
         assert keep_alive(cluster, NODES[turn % 3], lease) == [TTL_S * 1000]
     assert exists(cluster, b"k")
+
     cluster.run_for(TTL_S + 0.5)
     assert not exists(cluster, b"k")
     assert keep_alive(cluster, "n1", lease) == [0]
@@ -116,25 +120,28 @@ def test_new_leader_gives_every_lease_its_full_ttl(cluster: SimCluster, how: str
     lease = grant(cluster, "n1", b"k")
     for _ in range(4):
         cluster.run_for(TTL_S - 3.0)
-        old = cluster.leader()
-        assert old is not None
+        old_leader = cluster.leader()
+        assert old_leader is not None
         if how == "partition":
-            cluster.partition([old], [name for name in NODES if name != old])
+            cluster.partition([old_leader], [name for name in NODES if name != old_leader])
         elif how == "pause":
-            cluster.pause(old)
+            cluster.pause(old_leader)
         else:
-            cluster.kill(old)
+            cluster.kill(old_leader)
+
         cluster.run_for(1.5)
-        target = other_than(old)
+        target = other_than(old_leader)
         assert exists(cluster, b"k", target)
+
         if how == "partition":
             cluster.network.heal_all()
         elif how == "pause":
-            cluster.resume(old)
+            cluster.resume(old_leader)
         else:
-            cluster.start(old)
+            cluster.start(old_leader)
         cluster.run_for(1.0)
         assert exists(cluster, b"k", target)
+
     # Without further elections the lease expires: its TTL is not reset forever.
     cluster.run_for(TTL_S + 1.0)
     assert not exists(cluster, b"k")
@@ -145,16 +152,19 @@ def test_new_leader_gives_every_lease_its_full_ttl(cluster: SimCluster, how: str
 def test_isolated_leader_does_not_acknowledge_a_keepalive(cluster: SimCluster) -> None:
     """While the leader is isolated, a new leader may already be counting down the lease."""
     lease = grant(cluster, "n1", b"k")
-    old = cluster.leader()
-    assert old is not None
-    cluster.partition([old], [name for name in NODES if name != old])
+    old_leader = cluster.leader()
+    assert old_leader is not None
+    cluster.partition([old_leader], [name for name in NODES if name != old_leader])
+
     with pytest.raises(KvError):
-        keep_alive(cluster, old, lease, timeout_s=1.0)
+        keep_alive(cluster, old_leader, lease, timeout_s=1.0)
+
     cluster.run_for(TTL_S + 2.0)
-    assert not exists(cluster, b"k", other_than(old))
+    assert not exists(cluster, b"k", other_than(old_leader))
+
     cluster.network.heal_all()
     cluster.run_for(2.0)
-    assert keep_alive(cluster, old, lease) == [0]
+    assert keep_alive(cluster, old_leader, lease) == [0]
 
 
 def test_paused_single_node_expires_nothing_on_resume(cluster: SimCluster) -> None:
@@ -163,27 +173,31 @@ def test_paused_single_node_expires_nothing_on_resume(cluster: SimCluster) -> No
     alone.start_all()
     alone.run_for(1.0)
     lease = grant(alone, "n1", b"k")
+
     alone.pause("n1")
     alone.run_for(10 * TTL_S)
     alone.resume("n1")
     alone.run_for(0.1)
+
     assert keep_alive(alone, "n1", lease) == [TTL_S * 1000]
+
     alone.run_for(TTL_S + 1.0)
     assert not exists(alone, b"k", "n1")
     alone.close()
 
 
 def test_many_leases_end_in_entries_of_bounded_size(cluster: SimCluster) -> None:
-    async def many(node: Node) -> None:
+    async def create_leases(node: Node) -> None:
         for number in range(40):
-            lease = await new_lease(node, 3_000, timeout_s=5.0)
+            lease = await new_lease(node, ttl_ms=3_000, timeout_s=5.0)
             steps = tuple(txn_steps.Put(b"%d/%d" % (number, key), b"", lease) for key in range(50))
             await node.write(transaction((), steps, ()), level=Level.QUORUM, timeout_s=5.0)
 
     leader = cluster.leader()
     assert leader is not None
-    cluster.run(cluster.call(leader, many))
+    cluster.run(cluster.call(leader, create_leases))
     assert len(running_node(cluster, leader).machine) == 2_000
+
     cluster.run_for(8.0)
     assert len(running_node(cluster, leader).machine) == 0
     # Each lease expires at its own revision, however they were grouped into entries.
@@ -210,8 +224,10 @@ def test_many_leases_are_renewed_in_slices(cluster: SimCluster, monkeypatch: pyt
     leases = [grant(cluster, NODES[0], b"k%d" % number, ttl_s=61 + number) for number in range(24)]
     monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 2)
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 16)
+
     with TurnMeter() as meter:
         ttls_ms = keep_alive(cluster, NODES[0], *leases, 999)
+
     assert ttls_ms == [1_000 * (61 + number) for number in range(24)] + [0]
     assert 0 < meter.longest < meter.total // 3
 
@@ -222,7 +238,9 @@ def test_keepalive_times_out_while_its_lease_is_expiring(cluster: SimCluster) ->
     assert leader is not None
     lease = grant(cluster, leader, b"k")
     leases = cluster.node(leader).leases
-    leases._expiring[lease] = expiry = leases._context.loop.create_future()
+    expiry = leases._context.loop.create_future()
+    leases._expiring[lease] = expiry
+
     with pytest.raises(DeadlineExceeded, match="while the lease was expiring"):
         keep_alive(cluster, leader, lease, timeout_s=0.5)
     assert not expiry.done()
@@ -248,7 +266,7 @@ def test_leader_survives_a_keepalive_that_times_out_in_the_turn_in_which_its_lea
 
 def test_lease_is_overdue_until_it_is_deleted_and_then_not_found(cluster):
     leader = cluster.leader()
-    lease = cluster.run(cluster.call(leader, lambda node: new_lease(node, 5_000, timeout_s=2.0)))
+    lease = cluster.run(cluster.call(leader, lambda node: new_lease(node, ttl_ms=5_000, timeout_s=2.0)))
 
     async def pass_ttl(node):
         assert not node.leases.overdue
@@ -257,6 +275,7 @@ def test_lease_is_overdue_until_it_is_deleted_and_then_not_found(cluster):
 
     cluster.run(cluster.call(leader, pass_ttl))
     cluster.run_for(1.0)
+
     for name in cluster.names:
         assert not running(cluster, name).leases.overdue
         with pytest.raises(LeaseNotFound):

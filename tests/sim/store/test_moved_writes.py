@@ -24,12 +24,14 @@ def restore_older_disk(cluster, name, starts=2):
     copy = cluster.disks[name].after_crash(KEPT)
     for _ in range(50):  # so that the node needs a snapshot, and reads arrive while it catches up
         write(cluster, cluster.leader(), b"other", bytes(1_000))
+
     for _ in range(starts):
         cluster.kill(name)
         cluster.start(name)
         cluster.run_for(0.5)
     write_one(cluster, name, b"between", b"v")
     cluster.run_for(0.5)
+
     isolate(cluster, name)
     replace_disk(cluster, name, copy)
     cluster.run_for(0.1)
@@ -49,7 +51,9 @@ def test_restored_node_that_restarts_again_applies_each_write_once_and_in_order(
     for key in keys:
         write_one(cluster, restored, key, b"v")
         restart(cluster, restored)
+
     heal(cluster)
+
     records = [read(cluster, leader, key, ALL).record for key in keys]
     assert [record and record.version for record in records] == [1, 1, 1]
     assert records[0].mod_revision < records[1].mod_revision < records[2].mod_revision
@@ -59,12 +63,14 @@ def test_restored_node_that_stops_between_its_snapshot_and_the_move_loses_nothin
     leader, restored, _ = leader_and_followers(cluster)
     restore_older_disk(cluster, restored)
     write_one(cluster, restored, b"k", b"v")
+
     with monkeypatch.context() as patch:
         patch.setattr(HintLog, "settle", lambda *_: None)
         patch.setattr(HintLog, "batch", lambda *_, **__: [])
         for _ in range(100):  # so that a snapshot has the epoch of the discarded directory
             write(cluster, leader, b"other", bytes(1_000))
         heal(cluster)
+
     restart(cluster, restored)
     heal(cluster)
     assert read(cluster, leader, b"k", ALL).record.version == 1
@@ -79,6 +85,7 @@ def test_read_that_began_before_the_move_sees_the_writes(cluster, monkeypatch, l
     restore_older_disk(cluster, restored)
     for number in range(20):
         write_one(cluster, restored, b"k", b"%d" % number)
+
     cluster.sync_s[restored] = 0.02
     cluster.network.heal_all()
     reader = leader if at_leader else restored  # at QUORUM a node waits only for its own writes
@@ -87,5 +94,6 @@ def test_read_that_began_before_the_move_sees_the_writes(cluster, monkeypatch, l
         reads.append(cluster.call(reader, lambda node: node.get(b"k", level=level, timeout_s=5)))
         cluster.run_for(0.01)
     cluster.run_for(2)
+
     records = [read.result().record for read in reads if not isinstance(read.exception(), KvError)]
     assert {record and record.value for record in records} == {b"19"}

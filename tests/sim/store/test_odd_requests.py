@@ -59,8 +59,9 @@ def _small_frames(monkeypatch):
 @pytest.fixture(autouse=True)
 def _check_writes_as_if_forwarded(monkeypatch):
     """Log each write that only a leader would accept from its clients."""
+    submit = Writes.submit
 
-    def check_and_submit(writes, pending, ops, *arguments, submit=Writes.submit):
+    def check_and_submit(writes, pending, ops, *arguments):
         for op in ops:
             if writes._admit(op) is None:
                 gate.refusal_to_forward(op)
@@ -74,7 +75,8 @@ class Driver:
 
     def __init__(self, cluster):
         self.cluster = cluster
-        self.protocols = cluster.redis = Protocols(cluster)
+        self.protocols = Protocols(cluster)
+        cluster.redis = self.protocols
         self.rng = random.Random(cluster.seed)
         self.faults = []
         self._request = None
@@ -83,6 +85,7 @@ class Driver:
 
     def on_log(self, _logger, level, event):
         if level != "warning" or event["event"] == "invalid_write_refused":
+            # Odd values can be huge, so long repetitions are cut short.
             self.faults.append(re.sub(r"(.{1,8}?)\1{20,}", r"\1...", f"{self._request}: {event}"))
         raise structlog.DropEvent
 
@@ -94,6 +97,7 @@ class Driver:
         self.cluster.start_all()
         self.cluster.run_for(3)
         assert self.leader().machine.feature_level == level
+
         subscriber = self.cluster.run(self.protocols.connect("n1"))  # is notified while entries are applied
         subscriber.send(("PSUBSCRIBE", "*", "__keyspace@0__:*", "__keyevent@1__:*"))
 
@@ -110,6 +114,7 @@ class Driver:
         self._request = request
         send = self._http if isinstance(request, HttpRequest) else self._redis
         accepted = self.cluster.run(send(self.rng.choice(self.cluster.names), request))
+
         if self.leader().auth.revision != self._auth_revision:
             self._credentials = self.cluster.run(self._log_in()) if self.leader().auth.enabled else {}
             self._auth_revision = self.leader().auth.revision
@@ -158,6 +163,7 @@ class Driver:
                     for position, (field, odd) in enumerate(draw.fields)
                     if field not in swept and (is_http or field.startswith(f"{name} "))  # a pipeline has other commands
                 }
+
                 if (fields or name in never_accepted) and self.send(request):
                     never_accepted.discard(name)
                     swept.update(fields)
@@ -178,6 +184,7 @@ def checked_run(seed, *, level=LEVEL, names=("n1",), kind=SimCluster):
             processors=[structlog.processors.format_exc_info, driver.on_log],
             wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING),
         )
+
         try:
             with deterministic(cluster):
                 driver.start(level)
@@ -186,6 +193,7 @@ def checked_run(seed, *, level=LEVEL, names=("n1",), kind=SimCluster):
         finally:
             structlog.configure(**configuration)
             print(*driver.faults, sep="\n")
+
         assert not driver.faults
         leader = driver.leader()
         entries = [entry for entry in leader._journal.log.entries_after(1) if entry[1] <= leader.machine.applied_index]
@@ -211,7 +219,7 @@ def test_random_requests_at_followers_and_workers_during_an_upgrade(level):
 
 
 def test_each_odd_value_in_requests_that_stopped_earlier_releases():
-    with checked_run(0, level=6) as driver:
+    with checked_run(seed=0, level=6) as driver:
         assert not driver.sweep(["POST /v1/auth/roles", "POST /v3/auth/role/grant", "INCR"], tries=40)
 
 

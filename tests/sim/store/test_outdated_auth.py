@@ -117,6 +117,7 @@ def test_known_user_is_still_served_at_level_one(site):
 def test_wrong_passwords_reveal_no_user_and_are_throttled(site):
     known, unknown = (json.loads(site.login(site.sick, user, "wrong-password").body) for user in ("old", "absent"))
     assert known | {"request_id": ""} == unknown | {"request_id": ""}
+
     statuses = [site.login(site.sick, "old", f"guess-{number}").status for number in range(limits.LOGIN_TRIES_MAX)]
     assert statuses == [503] * (limits.LOGIN_TRIES_MAX - 1) + [429]
     assert site.login(site.healthy, "old", "wrong-password").status == 401
@@ -129,5 +130,6 @@ def test_follower_with_a_full_disk_does_not_claim_that_auth_is_disabled(monkeypa
         site.inject(plan.FULL, sick)
         site.run(site.client(leader).enable_auth(PASSWORD))
         site.cluster.run_for(1.5)
+
         assert site.cluster.node(sick).ready() is None, "it has yet to give up"
         assert site.login(sick, "root", PASSWORD).status == 503

@@ -16,14 +16,14 @@ from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from tests.support.store.sim_levels import ALL, ONE, QUORUM, write
 from tests.support.table_store import PASSWORD, TableStore
 
-PUSH = steps.Push((b"jobs",), 0, (bytes(1_000),) * 30, 0)
-POP = steps.Pop((b"jobs",), steps.LIST, 0, 1, 0)
+PUSH = steps.Push((b"jobs",), left=0, elements=(bytes(1_000),) * 30, only_if_present=0)
+POP = steps.Pop((b"jobs",), steps.LIST, left=0, count=1, hold_ms=0)
 NAMED = {"idempotency_token": b"name"}
 
 
 @pytest.fixture
 def store():
-    with TableStore(3) as store:
+    with TableStore(nodes=3) as store:
         store.cluster.run_for(1.0)
         yield store
 
@@ -43,6 +43,7 @@ def test_full_store_repeats_the_first_response(store, level):
     store.cluster.run_for(1.0)
     for node in nodes_of(store):
         node.quota.bytes_max = 1
+
     for name in (store.leader, store.followers[0]):
         assert write(store.cluster, name, b"k", b"v", level, **NAMED).revision == first.revision
         with pytest.raises(StorageFull):
@@ -54,8 +55,10 @@ def test_repetition_at_all_is_committed_while_a_voter_is_down(store):
     with pytest.raises(PreconditionFailed):
         write(store.cluster, store.leader, b"k", b"v", ALL, **refused)
     write(store.cluster, store.leader, b"k", b"v", ALL, **NAMED)
+
     store.cluster.kill(store.followers[1])
     store.cluster.run_for(2.0)
+
     for name in (store.leader, store.followers[0]):
         for value, outcome in ((b"v", "committed"), (b"another request", "not_applied")):
             with pytest.raises(KvError) as raised:
@@ -75,9 +78,11 @@ def test_burst_of_large_answers_at_one_node_is_served_and_blocks_no_other_writer
     lower_bounds(store, kept_answers_bytes_max=20_000)
     assert all(store.cluster.run(store.cluster.call(store.followers[0], burst)))
     assert store.keys() == []
+
     sessions = store.cluster.node(store.leader).machine._contents.sessions
     assert store.run(call.put("k", "v", timeout_s=0.5)).version == 1
     assert sessions.bytes >= 10_000
+
     store.cluster.run_for(6.0)
     store.run(call.put("k", "v"))
     assert sessions.bytes == 0
@@ -85,15 +90,19 @@ def test_burst_of_large_answers_at_one_node_is_served_and_blocks_no_other_writer
 
 def test_full_tables_are_reported_until_they_have_room_and_do_not_lock_out_the_operator(store):
     lower_bounds(store, idempotency_keys_max=1, answers_max=1, leases_max=1)
-    node, client = store.cluster.node(store.leader), store.client()
+    node = store.cluster.node(store.leader)
+    client = store.client()
     assert node.machine.full_tables(node.clock.wall_ms()) == []
+
     store.run(call.put("leased", "v", ttl=3600, idempotency_key="name"))
     store.cluster.run(client.put("k", "v"))
     assert node.machine.full_tables(node.clock.wall_ms()) == ["sessions", "idempotency keys", "leases"]
     assert node.machine.full_tables(node.clock.wall_ms() + 700_000) == ["leases"]
+
     assert isinstance(store.run(call.put("k", "v", timeout_s=0.5)), Overloaded)
     store.run(call.change_setting("leases_max", 2_000, timeout_s=0.5))
     assert node.machine.settings["leases_max"] == 2_000
+
     store.cluster.run(client.close())
 
 
@@ -123,6 +132,14 @@ ROTATION = {"password": PASSWORD, "keep_old_seconds": 60}
         (SET_PASSWORD, ROTATION, {"password": "the-replacement"}),
         (SET_PASSWORD, ROTATION, {"keep_old_seconds": 61}),
         ("POST /v1/auth/users", {"name": "u", "password": PASSWORD}, {"password": "the-replacement"}),
+    ],
+    ids=[
+        "other password",
+        "password omitted",
+        "password added",
+        "rotation to another password",
+        "rotation of another length",
+        "new user",
     ],
 )
 def test_reused_idempotency_key_is_a_conflict_even_after_the_password_was_replaced(route, first, difference):

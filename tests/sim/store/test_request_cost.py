@@ -22,5 +22,6 @@ def test_requests_cost_what_the_golden_file_says():
 def test_deviation_names_the_function_that_changed(change, is_reported):
     before = Counter(total=1_000, parse=400, apply=600)
     after = Counter(total=1_000 + change, parse=400 + change, apply=600)
+
     report = "".join(deviations({"put": after}, {"put": before}))
     assert (f"{change:+} parse" in report, "apply" in report) == (is_reported, False)

@@ -40,10 +40,11 @@ def size_in_worker(cluster, name):
 @pytest.mark.parametrize("fault", long_except(FAULTS, ["restart", "partition"]))
 def test_member_that_was_away_gets_all_renewals(cluster, fault):
     begin, end = FAULTS[fault]
-    renew_in_worker(cluster, "n3", "before", 1_000)
+    renew_in_worker(cluster, "n3", user="before", count=1_000)
     begin(cluster, "n3")
-    renew_in_worker(cluster, "n1", "meanwhile", 1)
+    renew_in_worker(cluster, "n1", user="meanwhile", count=1)
     assert size_in_worker(cluster, "n2") == 1_001
+
     cluster.run_for(6.0)
     end(cluster, "n3")
     cluster.run_for(8.0)
@@ -51,11 +52,12 @@ def test_member_that_was_away_gets_all_renewals(cluster, fault):
 
 
 def test_renewals_outlast_a_rolling_restart_until_they_expire(cluster):
-    renew_in_worker(cluster, "n1", "app", 1)
+    renew_in_worker(cluster, "n1", user="app", count=1)
     for name in NODES:
         cluster.kill(name)
         cluster.start(name)
         cluster.run_for(2.0)
     assert [size_in_worker(cluster, name) for name in NODES] == [1, 1, 1]
+
     cluster.run_for(LIFETIME_S)
     assert [cluster.run(cluster.call(name, table_size)) for name in NODES] == [0, 0, 0]

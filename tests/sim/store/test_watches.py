@@ -42,6 +42,7 @@ class Reader:
             except KvError as refused:
                 self.ended = refused
                 return
+
             loop = asyncio.get_running_loop()
             while self.ended is None:
                 if self.slow:
@@ -62,17 +63,19 @@ class Reader:
 
 def test_watch_on_any_node_delivers_every_change_in_order(cluster: SimCluster) -> None:
     readers = [Reader(cluster, name, b"a/", prefix=True, start=None) for name in NODES]
-    one = Reader(cluster, "n2", b"a/1", prefix=False, start=None)
+    key_reader = Reader(cluster, "n2", b"a/1", prefix=False, start=None)
     cluster.run_for(0.5)
+
     first = put(cluster, b"a/1", b"x")
     put(cluster, b"b", b"not theirs")
     put(cluster, b"a/2", b"y")
-    steps = tuple(txn_steps.Put(key, b"t", 0) for key in (b"a/3", b"c", b"a/1"))
+    steps = tuple(txn_steps.Put(key, b"t", lease=0) for key in (b"a/3", b"c", b"a/1"))
     cluster.run(
         cluster.call("n1", lambda node: node.write(transaction((), steps, ()), level=Level.QUORUM, timeout_s=5.0))
     )
     cluster.run(cluster.call("n3", lambda node: node.delete(b"a/2", level=Level.QUORUM, timeout_s=5.0)))
     cluster.run_for(1.0)
+
     expected = [
         (first, b"a/1", b"x"),
         (first + 2, b"a/2", b"y"),
@@ -82,8 +85,8 @@ def test_watch_on_any_node_delivers_every_change_in_order(cluster: SimCluster) -
     ]
     for reader in readers:
         assert reader.events == expected
-    assert one.events == [row for row in expected if row[1] == b"a/1"]
-    assert [each.previous and each.previous.value for each in one.seen] == [None, b"x"]
+    assert key_reader.events == [(revision, key, value) for revision, key, value in expected if key == b"a/1"]
+    assert [each.previous and each.previous.value for each in key_reader.seen] == [None, b"x"]
 
 
 def test_watch_from_past_revision_has_no_gap(cluster: SimCluster) -> None:
@@ -91,8 +94,9 @@ def test_watch_from_past_revision_has_no_gap(cluster: SimCluster) -> None:
     reader = Reader(cluster, "n2", b"k", prefix=False, start=revisions[5])
     revisions += [put(cluster, b"k", b"%d" % number) for number in range(20, 40)]
     cluster.run_for(1.0)
-    assert [row[0] for row in reader.events] == revisions[5:]
-    assert [row[2] for row in reader.events] == [b"%d" % number for number in range(5, 40)]
+
+    assert [revision for revision, _, _ in reader.events] == revisions[5:]
+    assert [value for _, _, value in reader.events] == [b"%d" % number for number in range(5, 40)]
 
 
 def test_watch_starts_with_writes_after_its_creation(cluster: SimCluster) -> None:
@@ -100,12 +104,14 @@ def test_watch_starts_with_writes_after_its_creation(cluster: SimCluster) -> Non
     behind = next(name for name in NODES if name != cluster.leader())
     cluster.partition([behind], [name for name in NODES if name != behind])
     before = put(cluster, b"k", b"before")
+
     reader = Reader(cluster, behind, b"k", prefix=False, start=None)
     cluster.run_for(0.2)
     cluster.network.heal_all()
     cluster.run_for(3.0)
     after = put(cluster, b"k", b"after")
     cluster.run_for(1.0)
+
     assert reader.events == [(after, b"k", b"after")]
     assert after == before + 1
 
@@ -114,10 +120,12 @@ def test_watch_from_compacted_revision_is_refused(cluster: SimCluster) -> None:
     last = [put(cluster, b"k") for _ in range(5)][-1]
     cluster.run(cluster.call("n1", lambda node: node.write(commands.compact(last - 1), timeout_s=5.0)))
     cluster.run_for(0.5)
+
     old, new = (Reader(cluster, "n3", b"k", prefix=False, start=start) for start in (last - 1, last))
     cluster.run_for(0.5)
+
     assert isinstance(old.ended, Compacted)
-    assert [row[0] for row in new.events] == [last]
+    assert [revision for revision, _, _ in new.events] == [last]
 
 
 @pytest.mark.parametrize("compacted", [False, True])
@@ -127,15 +135,18 @@ def test_slow_reader_continues_from_the_history_while_it_is_kept(
     monkeypatch.setattr(limits, "WATCH_QUEUE_CHANGES_MAX", 5)
     reader = Reader(cluster, "n1", b"", prefix=True, start=None)
     cluster.run_for(0.5)
+
     reader.slow = True
     cluster.run_for(1.5)
     revisions = [put(cluster, b"k") for _ in range(9)]
     if compacted:
         cluster.run(cluster.call("n1", lambda node: node.write(commands.compact(revisions[7]), timeout_s=5.0)))
     cluster.run_for(0.5)
+
     reader.slow = False
     cluster.run_for(0.5)
-    assert [row[0] for row in reader.events] == (revisions[:5] if compacted else revisions)
+
+    assert [revision for revision, _, _ in reader.events] == (revisions[:5] if compacted else revisions)
     assert reader.ended == (WatchEnd("lagged", revisions[5]) if compacted else None)
 
 
@@ -145,6 +156,7 @@ def test_snapshot_install_ends_watches_that_would_have_a_gap(
     behind = next(name for name in NODES if name != cluster.leader())
     reader = Reader(cluster, behind, b"k", prefix=False, start=None)
     cluster.run_for(0.5)
+
     cluster.partition([behind], [name for name in NODES if name != behind])
     for number in range(300):
         last = put(cluster, b"k", b"x" * 20_000)
@@ -152,18 +164,23 @@ def test_snapshot_install_ends_watches_that_would_have_a_gap(
             leader = cluster.leader() or "n1"
             cluster.run(cluster.call(leader, lambda node, at=last: node.write(commands.compact(at), timeout_s=5.0)))
     cluster.run_for(2.0)
+
     cluster.network.reset(leader, behind)  # or the entries in flight would arrive before the snapshot
     cluster.network.heal_all()
     cluster.run_for(5.0)
+
     node = cluster.node(behind)
     assert node is not None
     assert node.compaction.installed_total >= 1
     assert reader.events == []
     assert isinstance(reader.ended, WatchEnd)
     assert reader.ended.why == "compacted"
+
     again = Reader(cluster, behind, b"k", prefix=False, start=node.machine.compacted + 1)
     cluster.run_for(1.0)
-    assert [row[0] for row in again.events] == list(range(node.machine.compacted + 1, node.machine.revision + 1))
+    assert [revision for revision, _, _ in again.events] == list(
+        range(node.machine.compacted + 1, node.machine.revision + 1)
+    )
 
 
 @pytest.mark.parametrize("seed", long_except(range(60), [0]))
@@ -172,6 +189,7 @@ def test_watch_resumed_under_faults_sees_every_change_once(seed: int) -> None:
     cluster = SimCluster(NODES, seed=seed)
     cluster.start_all()
     cluster.run_for(2.0)
+
     rng = random.Random(seed)
     written: list[int] = []
     seen: list[int] = []
@@ -181,6 +199,7 @@ def test_watch_resumed_under_faults_sees_every_change_once(seed: int) -> None:
             cluster.start(name)
         resumed_from = seen[-1] + 1 if seen else 1
         reader = Reader(cluster, name, b"k", prefix=False, start=resumed_from)
+
         fault = rng.choice(["kill", "isolate", "pause", "nothing"])
         victim = rng.choice(NODES)
         if fault == "kill" and cluster.node(victim) is not None:
@@ -190,6 +209,7 @@ def test_watch_resumed_under_faults_sees_every_change_once(seed: int) -> None:
         elif fault == "pause":
             cluster.pause(victim)
         cluster.run_for(1.5)
+
         for _ in range(rng.randrange(8)):
             try:
                 written.append(put(cluster, b"k", b"%d" % turn))
@@ -198,8 +218,10 @@ def test_watch_resumed_under_faults_sees_every_change_once(seed: int) -> None:
                     written.clear()
                     break
         cluster.run_for(rng.random())
-        seen += [row[0] for row in reader.events]
-        reader.ended = WatchEnd("closed", 0)
+
+        seen += [revision for revision, _, _ in reader.events]
+        reader.ended = WatchEnd("closed", revision=0)
+
         cluster.network.heal_all()
         if fault == "pause":
             cluster.resume(victim)
@@ -207,9 +229,11 @@ def test_watch_resumed_under_faults_sees_every_change_once(seed: int) -> None:
             if cluster.node(each) is None:
                 cluster.start(each)
         cluster.run_for(3.0)
+
     last = Reader(cluster, "n1", b"k", prefix=False, start=seen[-1] + 1 if seen else 1)
     cluster.run_for(3.0)
-    seen += [row[0] for row in last.events]
+    seen += [revision for revision, _, _ in last.events]
+
     leader = cluster.node(cluster.leader() or "n1")
     assert leader is not None
     assert seen == [revision for revision, *_ in leader.machine.changes(0, 10_000)]
@@ -228,6 +252,7 @@ def test_watch_beyond_the_limit_is_refused(cluster: SimCluster) -> None:
         with pytest.raises(Overloaded) as refused:
             await opened(b"one more")
         assert refused.value.retry_after_s == 5.0
+
         held.pop()
         held.append(await opened(b"in its place"))
         return len({id(watch) for watch in held}), str(refused.value)

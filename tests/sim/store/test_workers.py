@@ -52,19 +52,24 @@ def test_a_worker_that_is_behind_serves_no_old_value(single_node: SimClusterWith
     feed = single_node.workers["n1"].to_worker
     feed.stall(True)
     call_in_main_process(single_node, put(b"k", b"new"))
+
     single_node.loop.call_later(0.5, feed.stall, False)
     assert call_in_worker(single_node, get(b"k", level)).record.value == b"new"
 
 
 def test_requests_of_one_iteration_are_batched_to_main_process(single_node: SimClusterWithWorkers) -> None:
-    worker, engine = single_node.workers["n1"], running(single_node, "n1").engine
-    index, reads = engine.applied_index, engine.reads_served()[1]
+    worker = single_node.workers["n1"]
+    engine = running(single_node, "n1").engine
+    index_before = engine.applied_index
+    reads_before = engine.reads_served()[1]
+
     written = single_node.run(
         asyncio.gather(*(single_node.call_worker(worker, put(b"k%d" % each)) for each in range(20)))
     )
     read = single_node.run(asyncio.gather(*(single_node.call_worker(worker, get(b"k%d" % each)) for each in range(20))))
+
     assert [each.record.mod_revision for each in read] == [each.revision for each in written] == list(range(1, 21))
-    assert (engine.applied_index - index, engine.reads_served()[1] - reads) == (1, 1)
+    assert (engine.applied_index - index_before, engine.reads_served()[1] - reads_before) == (1, 1)
 
 
 def test_level_one_writes_are_visible_in_all_processes_while_isolated(
@@ -74,23 +79,28 @@ def test_level_one_writes_are_visible_in_all_processes_while_isolated(
     three_nodes.run_for(2.0)
     call_in_main_process(three_nodes, put(b"a", level=ONE))
     receipt = call_in_worker(three_nodes, put(b"b", level=ONE)).receipt
+
     for _ in ("the first worker", "its replacement"):
         page = call_in_worker(three_nodes, lambda store: store.range(b"", None, level=ONE, limit=10, timeout_s=1.0))
         assert [(key, record.mod_revision) for key, record in page.records] == [(b"a", 0), (b"b", 0)]
         three_nodes.kill_worker("n1")
         three_nodes.run_for(0.5)
+
     with pytest.raises(NoQuorum) as refused:
         call_in_worker(three_nodes, put(b"c"))
     assert refused.value.outcome == "not_applied"
     assert three_nodes.workers["n1"].replica.ready() == running(three_nodes, "n1").ready() is not None
-    heal(three_nodes, 6.0)
+
+    heal(three_nodes, seconds=6.0)
     assert call_in_worker(three_nodes, lambda store: store.receipt(receipt, timeout_s=1.0)).state == "committed"
     assert call_in_worker(three_nodes, get(b"b", ONE)).record.mod_revision == 2
 
 
 def test_worker_ends_waits_when_its_node_cannot_serve(three_nodes: SimClusterWithWorkers) -> None:
-    follower, notices = others(three_nodes.leader())[0], []
+    follower = others(three_nodes.leader())[0]
+    notices = []
     three_nodes.workers[follower].replica.on_unavailable(notices.append)
+
     for other in others(follower):
         three_nodes.network.block_dialing(follower, other)
     three_nodes.run_for(4.5)
@@ -102,10 +112,12 @@ def test_broken_link_gives_in_flight_write_unknown_outcome(single_node: SimClust
     worker.to_worker.stall(True)
     writing = single_node.call_worker(worker, put(b"k"))
     single_node.run_for(0.1)
+
     worker.process.loop.call_soon(worker.replica.link.close, "broken")
     with pytest.raises(DeadlineExceeded) as lost:
         single_node.run(writing)
     assert (lost.value.outcome, lost.value.retry_safe) == ("unknown", False)
+
     with pytest.raises(NoLeader, match="main process has ended") as refused:
         single_node.run(single_node.call_worker(worker, put(b"later")))
     assert refused.value.outcome == "not_applied"
@@ -119,8 +131,10 @@ def test_worker_of_paused_main_process_survives_but_serves_nothing(single_node: 
         with pytest.raises(DeadlineExceeded) as late:
             call_in_worker(single_node, request)
         assert late.value.outcome == outcome
+
     single_node.run_for(2 * limits.WORKER_SILENCE_S_MAX)
     assert "lost contact" in worker.replica.ready()
+
     single_node.resume("n1")
     single_node.run_for(2.0)
     assert (single_node.workers["n1"], worker.replica.ready()) == (worker, None)
@@ -129,9 +143,11 @@ def test_worker_of_paused_main_process_survives_but_serves_nothing(single_node: 
 def test_a_silent_worker_gets_no_clients_and_is_replaced(single_node: SimClusterWithWorkers) -> None:
     worker = single_node.workers["n1"]
     assert worker.feed.responsive
+
     worker.process.loop.pause()
     single_node.run_for(limits.WORKER_RESPONSIVE_S_MAX + 0.3)
     assert (single_node.workers["n1"], worker.feed.responsive) == (worker, False)
+
     single_node.run_for(limits.WORKER_SILENCE_S_MAX)
     assert "has not responded" in worker.feed.link.closed.result()
     assert single_node.workers["n1"].feed.responsive
@@ -158,11 +174,13 @@ def test_a_new_worker_loads_snapshot_log_and_backlog(
         call_in_main_process(single_node, put(b"k%d" % number))
         if number == 20:
             call_in_main_process(single_node, lambda node: node.backup(level=ONE, timeout_s=1.0)).close()
+
     single_node.kill_worker("n1")
     while "n1" not in single_node.workers or not single_node.workers["n1"].feed.responsive:
         call_in_main_process(single_node, put(b"busy"))
         single_node.run_for(0.004)
     call_in_worker(single_node, get(b"busy"))
+
     copy = single_node.workers["n1"].replica.machine
     assert (len(copy), copy.digest, single_node.worker_starts_total) == (31, node.machine.digest, 2)
 
@@ -180,6 +198,7 @@ def test_unreplicated_state_comes_from_the_main_process(three_nodes: SimClusterW
         backup = await store.backup(level=QUORUM, timeout_s=1.0)
         size = len(await backup.read(0))
         backup.close()
+
         view = await store.transfer_leader("n2", timeout_s=2.0)
         return [
             await store.keep_alive([lease, lease + 1], timeout_s=1.0),
@@ -202,7 +221,7 @@ def test_backup_abandoned_by_the_worker_is_closed(single_node: SimClusterWithWor
 
 
 def test_client_stamp_advances_the_nodes_clock(single_node: SimClusterWithWorkers) -> None:
-    ahead = Stamp(running(single_node, "n1").clock.wall_ms() + 200, 7, "other", 0)
+    ahead = Stamp(running(single_node, "n1").clock.wall_ms() + 200, counter=7, node="other", sequence=0)
 
     async def write(store: Any) -> Any:
         store.observe_stamp(ahead)
@@ -219,6 +238,7 @@ def test_membership_change_checked_against_stale_roles_is_refused(three_nodes: S
     enable = commands.auth(auth.AUTH_ENABLE, bytes(limits.SIGNING_KEY_BYTES), b"record")
     call_in_main_process(three_nodes, lambda node: node.write(enable, timeout_s=1.0))
     call_in_main_process(three_nodes, get(b"k"))
+
     three_nodes.loop.call_later(0.1, feed.stall, False)
     with pytest.raises(AuthChanged):
         call_in_worker(three_nodes, lambda store: store.remove_member("n3", force=True, timeout_s=1.0))
