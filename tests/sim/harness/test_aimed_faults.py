@@ -9,7 +9,7 @@ from kvjepsen.simulator.run import Run
 from kvjepsen.simulator.shrink import shrink
 from kvstore.testing.cluster import silence_logs
 
-PLAN = Schedule(1, False, ("n1", "n2", "n3"), (), (), ())
+PLAN = Schedule(seed=1, tight=False, nodes=("n1", "n2", "n3"), spares=(), faults=(), clients=())
 
 
 def execute(*aimed, faults=()):
@@ -62,6 +62,6 @@ def test_plans_aim_only_at_events_that_nodes_record():
 
 
 def test_shrinking_drops_aimed_faults():
-    aimed = tuple(AimedFault(0.0, 1.0, "leads", kind, SOURCE, 0.1) for kind in ("kill", "pause", "power"))
+    aimed = tuple(AimedFault(0.0, 1.0, "leads", kind, SOURCE, lasts_s=0.1) for kind in ("kill", "pause", "power"))
     shorter = shrink(PLAN._replace(aimed=aimed), lambda plan: "fails" if aimed[1] in plan.aimed else None)
     assert shorter.aimed == (aimed[1],)

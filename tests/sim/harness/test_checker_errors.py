@@ -11,7 +11,11 @@ from kvjepsen.simulator.plan import Schedule
 @pytest.fixture(autouse=True)
 def empty_plans(monkeypatch):
     for module in (run, campaigns):
-        monkeypatch.setattr(module, "make_schedule", lambda seed, **_: Schedule(seed, False, ("n1",), (), (), ()))
+        monkeypatch.setattr(
+            module,
+            "make_schedule",
+            lambda seed, **_: Schedule(seed, tight=False, nodes=("n1",), spares=(), faults=(), clients=()),
+        )
 
 
 def break_in_seed_1(monkeypatch, method):

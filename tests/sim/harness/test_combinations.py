@@ -45,6 +45,7 @@ def test_larger_sample_contains_the_smaller_one():
         (3, "0 hung, 1 frozen, 2 full", [None, False, False], None),
         (4, "0 killed, 1 killed", [True, False, False], None),
     ],
+    ids=["slow", "killed and slow", "crawling and cut", "hung and one-way", "all sick", "half killed"],
 )
 def test_prediction(n, faults, served, quorum_pause_s):
     assert [predict(combination(n, faults), level).served for level in LEVELS] == served
@@ -102,6 +103,7 @@ def test_command_resumes_and_draws_a_bar_for_each_combination(tmp_path):
     options = ["--simulate", "--combinations", "1", "--nodes", "1", "--jobs", "1", "--out", str(tmp_path)]
     for more in (["--trials", "2"], ["--budget", "inf"]):
         assert CliRunner().invoke(odds, [*options, *more], standalone_mode=False).return_value == 0
+
     _header, *lines = (tmp_path / "trials.jsonl").read_text().splitlines()
     document = json.loads((tmp_path / "odds.json").read_text())
     assert document["verdict"] == "confirmed"
@@ -116,6 +118,7 @@ def test_command_resumes_and_draws_a_bar_for_each_combination(tmp_path):
         (["--simulate", "--fault", "pause"], "--fault cannot be used"),
         (["--simulate", "--nodes", "1", "--trials", "1"], "no combination"),
     ],
+    ids=["not simulated", "too many nodes", "with a fault", "too few nodes"],
 )
 def test_command_refuses_options_that_do_not_fit(options, message):
     result = CliRunner().invoke(odds, ["--combinations", "2", *options])

@@ -1,6 +1,7 @@
 """Directed schedules: cases that random search misses, and cases that every test run should cover."""
 
 import asyncio
+import errno
 import inspect
 
 import pytest
@@ -37,7 +38,8 @@ def isolate(cluster: SimCluster, name: str) -> None:
 
 def isolate_and_rejoin(cluster: SimCluster, times: int) -> tuple[int, int]:
     """Isolate a follower for a minute and heal, `times` times. Return the increase in elections and in the term."""
-    elections, away = cluster.invariants.elections_total, follower(cluster)
+    elections = cluster.invariants.elections_total
+    away = follower(cluster)
     term = cluster.node(away).engine.term
     for _ in range(times):
         isolate(cluster, away)
@@ -56,7 +58,7 @@ def test_an_isolated_node_returns_without_an_election(cluster, times):
 @pytest.mark.long
 def test_without_pre_vote_an_isolated_node_raises_the_term(cluster):
     with MUTANTS["no-pre-vote"]():
-        elections, terms = isolate_and_rejoin(cluster, 1)
+        elections, terms = isolate_and_rejoin(cluster, times=1)
     assert elections >= 1
     assert terms >= 10  # an attempt every half a second, until its connections have timed out
 
@@ -65,9 +67,11 @@ def test_minority_refuses_writes_and_majority_accepts_them(cluster):
     old = cluster.leader()
     isolate(cluster, old)
     cluster.run_for(2.0)
+
     with pytest.raises(KvError) as refused:
         cluster.run(put(cluster, old, b"k"))
     assert refused.value.outcome == "not_applied"
+
     others = [name for name in NODES if name != old]
     assert cluster.leader() in others
     assert cluster.run(put(cluster, others[0], b"k")).revision == 1
@@ -76,10 +80,12 @@ def test_minority_refuses_writes_and_majority_accepts_them(cluster):
 def test_cluster_wide_power_loss_keeps_acknowledged_writes(cluster):
     for number in range(20):
         cluster.run(put(cluster, NODES[number % 3], b"k%d" % number))
+
     for name in NODES:
         cluster.power_off(name, lambda _states: 0)
     cluster.start_all()
     cluster.run_for(3.0)
+
     answer = cluster.run(
         cluster.call("n1", lambda node: node.get(b"k19", level=Level.QUORUM, min_revision=None, timeout_s=2.0))
     )
@@ -91,30 +97,36 @@ def test_restarted_node_does_not_reuse_call_ids(cluster):
     requester = follower(cluster)
     request = put(cluster, requester, b"from the former process")
     cluster.run_for(0.004)
+
     cluster.kill(requester)
     cluster.start(requester)
     cluster.run_for(2.0)
+
     assert request.done()
-    ids = cluster.node(requester)._calls._next_id
-    assert ids > 1 << 32
+    next_id = cluster.node(requester)._calls._next_id
+    assert next_id > 1 << 32
 
 
 def test_snapshot_transfer_survives_lost_chunk_replies(cluster, monkeypatch):
     """The chunks arrive, but the follower's replies are lost because its own connection to the leader is down."""
     monkeypatch.setattr(limits, "SNAPSHOT_CHUNK_BYTES", 300)
     monkeypatch.setattr(limits, "SNAPSHOT_CHUNKS_AHEAD_MAX", 2)
-    away, leader = follower(cluster), cluster.leader()
+    away = follower(cluster)
+    leader = cluster.leader()
+
     cluster.kill(away)
     for number in range(400):
         cluster.run(put(cluster, leader, b"k%d" % (number % 50)))
     cluster.run_for(1.0)
     assert cluster.node(leader).compaction.taken_total > 0
+
     cluster.start(away)
     for _ in range(200):
         # Only messages from the follower are lost, never those to it.
         cluster.network.reset(away, leader)
         cluster.run_for(0.003)
     cluster.run_for(5.0)
+
     assert cluster.converged()
 
 
@@ -125,13 +137,18 @@ def test_snapshot_transfer_survives_lost_chunk_replies(cluster, monkeypatch):
 def test_a_follower_loads_a_snapshot_in_slices(cluster, monkeypatch, interruption):
     monkeypatch.setattr(snapshot, "SNAPSHOT_FRAME_RECORDS", 10)
     monkeypatch.setattr("kvstore.node.recovery.snapshot_receiver.SNAPSHOT_LOAD_SLICE_BYTES", 1)
-    away, leader = follower(cluster), cluster.leader()
+    away = follower(cluster)
+    leader = cluster.leader()
+
     cluster.kill(away)
     for number in range(400):
         cluster.run(put(cluster, leader, b"k%d" % (number % 50)))
     cluster.run_for(1.0)
     cluster.start(away)
-    add, frames_in_turn, counts = MachineLoader.add, [], []
+
+    add = MachineLoader.add
+    frames_in_turn = []
+    counts = []
 
     def counted_add(loader, frame):
         if not frames_in_turn:
@@ -146,11 +163,14 @@ def test_a_follower_loads_a_snapshot_in_slices(cluster, monkeypatch, interruptio
     while not counts:
         cluster.run_for(0.001)
     assert len(cluster.node(away).machine) == 0
+
     if interruption in ("restart", "new leader"):
-        cluster.kill(restarted := away if interruption == "restart" else leader)
+        restarted = away if interruption == "restart" else leader
+        cluster.kill(restarted)
         monkeypatch.setattr(MachineLoader, "add", add)
         cluster.start(restarted)
     cluster.run_for(5.0)
+
     assert cluster.converged()
     assert len(cluster.node(away).machine) == 50
     assert max(counts) == 1
@@ -158,12 +178,14 @@ def test_a_follower_loads_a_snapshot_in_slices(cluster, monkeypatch, interruptio
 
 @pytest.mark.long
 def test_snapshot_to_full_follower_is_retried_until_it_has_room(cluster):
-    away, leader = follower(cluster), cluster.leader()
+    away = follower(cluster)
+    leader = cluster.leader()
     cluster.kill(away)
     for number in range(400):
         cluster.run(put(cluster, leader, b"k%d" % (number % 50)))
     cluster.run_for(1.0)
     assert cluster.node(leader).compaction.taken_total > 0
+
     isolate(cluster, away)
     cluster.start(away)
     cluster.run_for(0.1)
@@ -171,10 +193,12 @@ def test_snapshot_to_full_follower_is_retried_until_it_has_room(cluster):
     disk.capacity_bytes -= disk.free_bytes("")
     cluster.network.heal_all()
     cluster.run_for(1.0)
-    request = chunks_sent(cluster, leader)
+
+    chunks = chunks_sent(cluster, leader)
     cluster.run_for(10.0)
-    assert 8 <= len(request) <= 12, "about one a second"
+    assert 8 <= len(chunks) <= 12, "about one a second"
     assert cluster.node(away).engine.leader == leader, "the cluster is otherwise unaffected"
+
     disk.capacity_bytes = 1 << 40
     cluster.run_for(3.0)
     assert cluster.converged()
@@ -233,20 +257,24 @@ def members(cluster: SimCluster, name: str):
 def test_two_requests_to_add_one_member_add_it_once(cluster):
     leader = cluster.leader()
     requests = [
-        cluster.call(leader, lambda node: node.membership.add("n4", "n4:8481", 2.0)),
-        cluster.call(leader, lambda node: node.membership.add("n4", "n4:8481", 2.0)),
+        cluster.call(leader, lambda node: node.membership.add("n4", "n4:8481", timeout_s=2.0)),
+        cluster.call(leader, lambda node: node.membership.add("n4", "n4:8481", timeout_s=2.0)),
     ]
     outcomes = cluster.run(asyncio.wait_for(_outcomes(requests), 5.0))
+
     assert sorted(str(outcome) for outcome in outcomes) == ["None", "n4 is a member already"]
     assert members(cluster, leader).names == ("n1", "n2", "n3", "n4")
 
 
 def test_transfer_to_concurrently_removed_member_is_aborted(cluster):
-    leader, target = cluster.leader(), follower(cluster)
+    leader = cluster.leader()
+    target = follower(cluster)
     isolate(cluster, target)
-    transfer = cluster.call(leader, lambda node: node.membership.transfer(target, 2.0))
-    removal = cluster.call(leader, lambda node: node.membership.remove(target, 2.0))
+
+    transfer = cluster.call(leader, lambda node: node.membership.transfer(target, timeout_s=2.0))
+    removal = cluster.call(leader, lambda node: node.membership.remove(target, timeout_s=2.0))
     outcomes = cluster.run(asyncio.wait_for(_outcomes([transfer, removal]), 5.0))
+
     assert all(outcome is None or isinstance(outcome, KvError) for outcome in outcomes)
     assert cluster.run(put(cluster, cluster.leader(), b"k")).revision == 1
 
@@ -255,11 +283,14 @@ def test_transfer_target_campaigns_despite_a_following_append(cluster):
     """A busy target reads the leader's TimeoutNow together with the Append that was sent after it."""
     leader, target, _ = leader_and_followers(cluster)
     engine = cluster.node(target).engine
-    term, last = engine.term, engine.status().last_index
+    term = engine.term
+    last = engine.status().last_index
 
     def read() -> None:
         engine.peer_message(leader, TimeoutNow(term), more=True)
-        engine.peer_message(leader, Append(term, NO_MESSAGE, last, term, last, False, False, []))
+        engine.peer_message(
+            leader, Append(term, NO_MESSAGE, last, term, last, sync_commit=False, reserve=False, entries=[])
+        )
 
     cluster.processes[target].loop.call_soon(read)
     cluster.run_for(0.1)
@@ -270,7 +301,7 @@ def test_last_voter_commits_a_change_only_once_durable(cluster):
     """Two removals; the second makes the leader the only voter. The invariants are checked at every step."""
     leader = cluster.leader()
     for name in [name for name in NODES if name != leader]:
-        cluster.run(cluster.call(leader, lambda node, name=name: node.membership.remove(name, 2.0)))
+        cluster.run(cluster.call(leader, lambda node, name=name: node.membership.remove(name, timeout_s=2.0)))
     assert members(cluster, leader).voters == (leader,)
     assert cluster.run(put(cluster, leader, b"k")).revision == 1
 
@@ -280,9 +311,9 @@ def transfer_and_remove(cluster: SimCluster, successor: str, name: str, *, force
 
     Return the pending request.
     """
-    cluster.call(cluster.leader(), lambda node: node.membership.transfer(successor, 2.0))
+    cluster.call(cluster.leader(), lambda node: node.membership.transfer(successor, timeout_s=2.0))
     run_until(cluster, lambda: cluster.node(successor).engine.leads)
-    return cluster.call(successor, lambda node: node.membership.remove(name, 2.0, force=force))
+    return cluster.call(successor, lambda node: node.membership.remove(name, timeout_s=2.0, force=force))
 
 
 @pytest.mark.parametrize("force", [False, True])
@@ -291,9 +322,11 @@ def test_removal_does_not_count_on_a_powered_off_voter(cluster, removed, force):
     """The new leader's connection to the powered-off voter still looks open, and no response is overdue yet."""
     old, successor, dead = leader_and_followers(cluster)
     cluster.power_off(dead)
+
     removal = transfer_and_remove(cluster, successor, successor if removed == "itself" else old, force=force)
     with pytest.raises(MembershipRefused, match=f"{dead} is unhealthy .it cannot be reached"):
         cluster.run(removal)
+
     assert members(cluster, successor).voters == NODES
     assert cluster.run(put(cluster, successor, b"k")).revision == 1
 
@@ -313,14 +346,16 @@ def test_removal_does_not_count_on_a_voter_without_log(monkeypatch):
     cluster = SimCluster(NODES, seed=1)
     cluster.start_all()
     run_until(cluster, lambda: any(cluster.node(name) and cluster.node(name).engine.leads for name in NODES))
+
     leader, other, empty = leader_and_followers(cluster)
     for check in ("fits_current_segment", "has_room", "fits_with_reserve"):
         monkeypatch.setattr(cluster.node(empty).engine._journal, check, lambda *_, **__: False)
     cluster.run_for(1.0)
     assert cluster.node(leader).engine.is_responsive(empty)
     assert not cluster.node(empty).engine.has_log
+
     with pytest.raises(MembershipRefused, match=f"{empty} is unhealthy"):
-        cluster.run(cluster.call(leader, lambda node: node.membership.remove(other, 2.0)))
+        cluster.run(cluster.call(leader, lambda node: node.membership.remove(other, timeout_s=2.0)))
     assert members(cluster, leader).voters == NODES
     cluster.close()
 
@@ -330,17 +365,20 @@ def test_unresponsive_learner_is_not_promoted(monkeypatch):
     cluster = SimCluster(NODES, seed=1, spares=("n4",))
     cluster.start_all()
     cluster.run_for(2.0)
+
     monkeypatch.setattr(membership, "PROMOTION_LAG_ENTRIES_MAX", -1)  # no learner counts as caught up
     leader = cluster.leader()
-    cluster.run(cluster.call(leader, lambda node: node.membership.add("n4", "n4:8481", 2.0)))
+    cluster.run(cluster.call(leader, lambda node: node.membership.add("n4", "n4:8481", timeout_s=2.0)))
     cluster.start("n4")
     cluster.run_for(2.0)
     assert members(cluster, leader).member("n4").identity, "it has been met"
+
     cluster.partition(["n4"], NODES)
     cluster.run_for(1.0)
     monkeypatch.undo()
     cluster.run_for(2.0)
     assert "n4" not in members(cluster, leader).voters, "it would be an unreachable voter"
+
     cluster.network.heal_all()
     cluster.run_for(3.0)
     assert "n4" in members(cluster, leader).voters
@@ -348,17 +386,18 @@ def test_unresponsive_learner_is_not_promoted(monkeypatch):
 
 
 def test_re_added_member_is_bound_to_its_new_directory(cluster):
-    """The member's host vanishes without closing its connections, so the leader still seems connected to the old
-    process.
-    """
-    leader, lost = cluster.leader(), follower(cluster)
+    """The host vanishes without closing its connections, so the leader still seems connected to the old process."""
+    leader = cluster.leader()
+    lost = follower(cluster)
     cluster.wipe(lost)
-    removal = cluster.call(leader, lambda node: node.membership.remove(lost, 2.0, force=True))
+
+    removal = cluster.call(leader, lambda node: node.membership.remove(lost, timeout_s=2.0, force=True))
     cluster.run(removal)
-    cluster.run(cluster.call(leader, lambda node: node.membership.add(lost, f"{lost}:8481", 2.0)))
+    cluster.run(cluster.call(leader, lambda node: node.membership.add(lost, f"{lost}:8481", timeout_s=2.0)))
     assert cluster.node(leader).engine.peer(lost) is not None, "as far as the leader's host knows"
     cluster.run_for(0.3)
     assert members(cluster, leader).member(lost).identity == "", "the new member has not responded"
+
     cluster.start(lost)
     cluster.run_for(8.0)
     assert members(cluster, leader).member(lost).identity == cluster.processes[lost].transport._registry.hello.identity
@@ -369,21 +408,35 @@ def test_re_added_member_is_bound_to_its_new_directory(cluster):
 def test_failed_process_does_not_start_buffered_calls(cluster, monkeypatch):
     """Two messages arrive together. The node's disk fails while it handles the first, and the second is a call."""
     monkeypatch.setattr(limits, "INBOX_MESSAGES_MAX", 1)  # each message is a step at once
-    failing, leader = follower(cluster), cluster.leader()
+    failing = follower(cluster)
+    leader = cluster.leader()
     process = cluster.processes[failing]
     engine = cluster.node(failing).engine
-    term, index = engine.term, engine.status().last_index
+    term = engine.term
+    index = engine.status().last_index
     cluster.expected_failures.add(failing)
-    cluster.disks[failing].failing["sync"] = 5
+    cluster.disks[failing].failing["sync"] = errno.EIO
 
     def read() -> None:
-        append = Append(term, 10**6, index, term, index, False, False, [(term, b"\x01")], 0, 0)
+        append = Append(
+            term,
+            seq=10**6,
+            prev_index=index,
+            prev_term=term,
+            commit_index=index,
+            sync_commit=False,
+            reserve=False,
+            entries=[(term, b"\x01")],
+            echo=0,
+            majority_age_us=0,
+        )
         process.node.peer_message(leader, append)
         assert failing not in cluster.processes
         process.node.peer_message(leader, Call(1, "drain", []))
 
     process.loop.call_soon(read)
     cluster.run_for(0.1)
+
     begun = [task.get_coro() for task in process.node._calls._tasks]
     assert [inspect.getcoroutinestate(coroutine) for coroutine in begun] == [inspect.CORO_CLOSED]
 
@@ -402,8 +455,10 @@ def test_wiped_majority_does_not_bootstrap_an_empty_cluster(cluster):
         cluster.run(put(cluster, NODES[number % 3], b"k%d" % number, Level.ALL))
     survivor = cluster.leader()
     lost = [name for name in NODES if name != survivor]
+
     restart_empty(cluster, *lost)
     cluster.run_for(30.0)
+
     assert cluster.leader() is None
     for name in lost:
         assert survivor in cluster.node(name).engine.waits_for
@@ -415,12 +470,15 @@ def test_wiped_majority_does_not_bootstrap_an_empty_cluster(cluster):
 
 def test_wiped_majority_waits_while_the_survivor_is_down(cluster):
     cluster.run(put(cluster, "n1", b"k", Level.ALL))
-    left, lost = NODES[0], NODES[1:]
-    cluster.kill(left)
+    survivor = NODES[0]
+    lost = NODES[1:]
+
+    cluster.kill(survivor)
     restart_empty(cluster, *lost)
     cluster.run_for(30.0)
+
     assert cluster.leader() is None
-    assert [cluster.node(name).engine.waits_for for name in lost] == [(left,), (left,)]
+    assert [cluster.node(name).engine.waits_for for name in lost] == [(survivor,), (survivor,)]
 
 
 @pytest.mark.parametrize("incomplete", [False, True])
@@ -430,6 +488,7 @@ def test_first_election_waits_for_all_members_unless_bootstrap_incomplete(incomp
     cluster.start("n1")
     cluster.start("n2")
     cluster.run_for(20.0)
+
     if incomplete:
         assert cluster.run(put(cluster, "n1", b"k")).revision == 1
     else:
@@ -437,9 +496,11 @@ def test_first_election_waits_for_all_members_unless_bootstrap_incomplete(incomp
         assert cluster.node("n1").engine.waits_for == ("n3",)
         with pytest.raises(KvError, match="waits for n3"):
             cluster.run(put(cluster, "n1", b"k"))
+
     cluster.start("n3")
     cluster.run_for(1.0)
     assert cluster.run(put(cluster, "n3", b"l", Level.ALL)).acked == 3
+
     cluster.kill("n3")
     cluster.kill("n1")
     cluster.start("n3")
@@ -461,7 +522,8 @@ class DivergedLogsScenario:
 
     def __init__(self) -> None:
         silence_logs()
-        self.cluster = cluster = SimCluster(("n1", "n2", "n3", "n4", "n5"), seed=1)
+        cluster = SimCluster(("n1", "n2", "n3", "n4", "n5"), seed=1)
+        self.cluster = cluster
         cluster.start_all()
         cluster.run_for(2.0)
         self.old = cluster.leader()
@@ -469,6 +531,7 @@ class DivergedLogsScenario:
         cluster.run(put(cluster, self.old, b"common"))
         cluster.run_for(0.3)
         self.common = cluster.node(self.follower).engine.status().last_index
+
         cluster.partition([self.old, self.follower], self.others)
         cluster.network.block(self.follower, self.old)
         for number in range(12):
@@ -477,6 +540,7 @@ class DivergedLogsScenario:
         cluster.run_for(1.5)
         self.stalled = cluster.node(self.follower).engine.status().last_index
         assert self.stalled > self.common
+
         self.new = cluster.leader()
         assert self.new in self.others
         cluster.run(put(cluster, self.new, b"elsewhere"))
@@ -499,15 +563,14 @@ def divergence():
 
 def deliver_stale_reply(divergence) -> None:
     """Deliver a reply from an old term, for entries that its sender has since lost, to a leader that was re-elected."""
-    cluster, old, near = (
-        divergence.cluster,
-        divergence.old,
-        next(name for name in divergence.others if name != divergence.new),
-    )
+    cluster = divergence.cluster
+    old = divergence.old
+    near = next(name for name in divergence.others if name != divergence.new)
     divergence.follow_the_new_leader()
-    cluster.run(cluster.call(divergence.new, lambda node: node.membership.transfer(old, 1.0)))
+    cluster.run(cluster.call(divergence.new, lambda node: node.membership.transfer(old, timeout_s=1.0)))
     cluster.run_for(0.3)
     assert cluster.leader() == old
+
     far = [name for name in cluster.names if name not in (old, near)]
     for name in far:
         for source, target in ((old, name), (near, name), (name, near), (name, old)):
@@ -516,6 +579,7 @@ def deliver_stale_reply(divergence) -> None:
         put(cluster, old, b"%d" % number, timeout_s=0.5)
         cluster.run_for(0.01)
     assert cluster.node(near).engine.status().last_index >= divergence.stalled
+
     cluster.network.release_s_max = 0.0
     cluster.network.heal(divergence.follower, old)
     cluster.run_for(0.2)
@@ -532,12 +596,14 @@ def test_mutant_counting_old_replies_commits_without_a_majority(divergence):
 
 def deliver_early_commit(divergence) -> None:
     """Deliver a heartbeat that matches the logs' common prefix but carries a commit index beyond it."""
-    member, leader = divergence.cluster.node(divergence.follower).engine, divergence.cluster.node(divergence.new).engine
+    member = divergence.cluster.node(divergence.follower).engine
+    leader = divergence.cluster.node(divergence.new).engine
     term = rules.term_at(member._journal.log, divergence.common)
     commit = leader.status().commit_index
     assert commit > divergence.common
-    sample = Append(leader.term, 1, divergence.common, term, commit, sync_commit=False, reserve=False, entries=[])
-    divergence.cluster.processes[divergence.follower].loop.call_soon(member.peer_message, divergence.new, sample)
+
+    heartbeat = Append(leader.term, 1, divergence.common, term, commit, sync_commit=False, reserve=False, entries=[])
+    divergence.cluster.processes[divergence.follower].loop.call_soon(member.peer_message, divergence.new, heartbeat)
     divergence.cluster.run_for(0.01)
 
 
@@ -570,11 +636,13 @@ class LostCommitsScenario:
         self.restored, self.lagging = [name for name in NODES if name != self.up_to_date]
         cluster.run(put(cluster, self.up_to_date, b"kept", Level.ALL))
         copy = cluster.copy_disk(self.restored)
+
         cluster.kill(self.lagging)
         for number in range(writes):
             cluster.run(put(cluster, self.up_to_date, b"lost %d" % number))
         cluster.kill(self.restored)
         cluster.kill(self.up_to_date)
+
         cluster.restore_disk(self.restored, copy)
         cluster.start(self.restored)
         cluster.start(self.lagging)
@@ -592,9 +660,11 @@ def test_node_with_lost_commits_reports_divergence_and_refuses_requests(cluster,
     divergence = LostCommitsScenario(cluster, writes=writes, after=after)
     cluster.start(divergence.up_to_date)
     cluster.run_for(0.5)
+
     node = cluster.node(divergence.up_to_date)
     assert "differs at index" in node.ready()
     assert [(alarm.code, alarm.node) for alarm in node.alarms] == [("divergence", divergence.up_to_date)]
+
     for level in (Level.ONE, Level.QUORUM, Level.ALL):
         with pytest.raises(NotAVoter, match="ask another node"):
             cluster.run(get(cluster, divergence.up_to_date, b"lost 0", level))
@@ -607,6 +677,7 @@ def test_node_with_lost_commits_reports_divergence_and_refuses_requests(cluster,
                 divergence.up_to_date, lambda node: node.receipt(f"{divergence.up_to_date}.1.1", timeout_s=1.0)
             )
         )
+
     assert cluster.run(put(cluster, divergence.restored, b"k")).outcome == "committed"
     view = cluster.run(cluster.call(divergence.restored, lambda node: node.cluster()))
     assert {"divergence"} == {alarm["code"] for alarm in view.alarms}
@@ -621,7 +692,7 @@ def test_node_with_lost_commits_is_excluded_from_replica_comparison(cluster):
     cluster.start(divergence.up_to_date)
     cluster.run_for(0.3)
 
-    def named() -> set[str]:
+    def blamed_nodes() -> set[str]:
         for name in NODES:
             cluster.run(cluster.call(name, lambda each: each.cluster()))
         return {alarm.node for name in NODES for alarm in cluster.node(name).alarms}
@@ -631,17 +702,19 @@ def test_node_with_lost_commits_is_excluded_from_replica_comparison(cluster):
     while node.machine.applied_index < ahead.machine.applied_index:
         cluster.run(put(cluster, divergence.restored, b"lost 0"))
     assert node.machine.digest != ahead.machine.digest
-    for request in (divergence.lagging, divergence.restored):
+
+    for reader in (divergence.lagging, divergence.restored):
         with pytest.raises(MembersUnreachable, match=divergence.up_to_date):
-            cluster.run(get(cluster, request, b"lost 0", Level.ALL))
-    assert named() <= {divergence.up_to_date}
+            cluster.run(get(cluster, reader, b"lost 0", Level.ALL))
+    assert blamed_nodes() <= {divergence.up_to_date}
+
     cluster.network.heal(divergence.restored, divergence.up_to_date)
     cluster.run_for(1.5)
     assert "differs at index" in ahead.ready()
-    for request in (divergence.lagging, divergence.restored):
+    for reader in (divergence.lagging, divergence.restored):
         with pytest.raises(MembersUnreachable, match=divergence.up_to_date):
-            cluster.run(get(cluster, request, b"lost 0", Level.ALL))
-    assert named() == {divergence.up_to_date}
+            cluster.run(get(cluster, reader, b"lost 0", Level.ALL))
+    assert blamed_nodes() == {divergence.up_to_date}
 
 
 def call_peer(cluster: SimCluster, caller: str, peer: str, method, request):
@@ -725,14 +798,17 @@ def test_diverged_node_keeps_data_and_refuses_after_restart(cluster):
     divergence = LostCommitsScenario(cluster)
     cluster.start(divergence.up_to_date)
     cluster.run_for(0.5)
+
     cluster.kill(divergence.restored)
     cluster.kill(divergence.lagging)
     restart(cluster, divergence.up_to_date)
     cluster.run_for(1.0)
+
     with pytest.raises(KvError) as refused:
         cluster.run(get(cluster, divergence.up_to_date, b"lost 0", Level.ONE))
     assert refused.value.code in ("no_quorum", "no_leader")
     assert cluster.node(divergence.up_to_date).machine.get(b"lost 0") is not None
+
     cluster.start(divergence.restored)
     cluster.run_for(2.0)
     assert "differs at index" in cluster.node(divergence.up_to_date).ready()
@@ -742,26 +818,34 @@ def test_diverged_node_is_replaced_like_a_dead_member(cluster):
     divergence = LostCommitsScenario(cluster)
     cluster.start(divergence.up_to_date)
     cluster.run_for(0.5)
-    cluster.run(cluster.call(divergence.restored, lambda node: node.membership.remove(divergence.up_to_date, 2.0)))
+
+    cluster.run(
+        cluster.call(divergence.restored, lambda node: node.membership.remove(divergence.up_to_date, timeout_s=2.0))
+    )
     cluster.wipe(divergence.up_to_date)
     cluster.run(
         cluster.call(
             divergence.restored,
-            lambda node: node.membership.add(divergence.up_to_date, f"{divergence.up_to_date}:8481", 2.0),
+            lambda node: node.membership.add(divergence.up_to_date, f"{divergence.up_to_date}:8481", timeout_s=2.0),
         )
     )
     cluster.start(divergence.up_to_date)
     cluster.run_for(8.0)  # until the others know that the connection to its former host is dead
+
     assert divergence.up_to_date in members(cluster, divergence.restored).voters
     assert cluster.converged()
 
 
 def test_copy_of_a_node_started_while_the_original_runs_takes_over(cluster):
-    leader, original = cluster.leader(), follower(cluster)
+    leader = cluster.leader()
+    original = follower(cluster)
     cluster.run(put(cluster, original, b"before", Level.ONE))
+
     copy = cluster.start_copy(original)
     cluster.run_for(0.5)
-    old, new = cluster.node(original), cluster.node(copy)
+
+    old = cluster.node(original)
+    new = cluster.node(copy)
     assert "runs twice" in old.ready()
     assert new.ready() is None
     with pytest.raises(NotAVoter, match="runs twice"):
@@ -769,9 +853,11 @@ def test_copy_of_a_node_started_while_the_original_runs_takes_over(cluster):
     for name in (original, leader):
         assert ("runs_twice", original) in [(alarm.code, alarm.node) for alarm in cluster.node(name).alarms]
     assert members(cluster, leader).member(original).peer == f"{copy}:8481"
+
     cluster.run(put(cluster, copy, b"k", Level.ONE))
     cluster.run_for(0.5)
     assert cluster.run(get(cluster, leader, b"k")).record is not None, "what it acknowledges is seen by all"
+
     cluster.kill(copy)
     cluster.run_for(2.0)
     assert old.ready() is None, "the other one is gone"
@@ -784,10 +870,12 @@ def test_one_of_two_node_copies_with_equal_start_counts_wins(cluster):
     original = follower(cluster)
     first = cluster.copy_disk(original)
     copy = cluster.start_copy(original)
+
     cluster.kill(original)
     cluster.restore_disk(original, first)
     cluster.start(original)
     cluster.run_for(2.0)
+
     reasons = [cluster.node(name).ready() for name in (original, copy)]
     assert sorted(reason is None for reason in reasons) == [False, True]
     assert "runs twice" in next(reason for reason in reasons if reason)
@@ -802,9 +890,11 @@ def test_member_moved_to_a_new_address_is_found(cluster):
         cluster.kill(name)
         moved.append(cluster.start_on(f"{name}-new", name, disk))
         cluster.run_for(1.0)
+
         present = [*moved, *NODES[len(moved) :]]
         assert cluster.converged(present)
         assert cluster.run(put(cluster, moved[-1], b"k", Level.ALL)).acked == 3
+
     cluster.run_for(0.5)
     found = [member.peer for member in cluster.node(moved[0]).engine.configuration.members]
     assert found == [f"{name}-new:8481" for name in NODES]
@@ -812,27 +902,32 @@ def test_member_moved_to_a_new_address_is_found(cluster):
 
 def test_joining_before_being_added_gives_an_error_with_the_add_command():
     silence_logs()
-    joins = SimCluster(NODES, seed=1, spares=("n4",))
-    joins.start_all()
-    joins.run_for(1.0)
-    joins.start("n4")
-    joins.run_for(2.0)
-    assert "kv member add n4 n4:8481" in joins.node("n4").ready()
-    leader = joins.leader()
-    joins.run(joins.call(leader, lambda node: node.membership.add("n4", "n4:8481", 2.0)))
-    joins.run_for(1.0)
-    assert joins.node("n4").ready() is None
-    joins.close()
+    cluster = SimCluster(NODES, seed=1, spares=("n4",))
+    cluster.start_all()
+    cluster.run_for(1.0)
+
+    cluster.start("n4")
+    cluster.run_for(2.0)
+    assert "kv member add n4 n4:8481" in cluster.node("n4").ready()
+
+    leader = cluster.leader()
+    cluster.run(cluster.call(leader, lambda node: node.membership.add("n4", "n4:8481", timeout_s=2.0)))
+    cluster.run_for(1.0)
+    assert cluster.node("n4").ready() is None
+    cluster.close()
 
 
 def read_over_slow_link(cluster: SimCluster) -> int:
     """The revision read at a follower with a staleness bound of 0.1 s, while messages to it take 0.25 s."""
-    leader, away = cluster.leader(), follower(cluster)
+    leader = cluster.leader()
+    away = follower(cluster)
     cluster.run(put(cluster, leader, b"k", Level.ALL))
+
     cluster.network.extra_s[leader, away] = 0.25
     cluster.run_for(1.0)
     cluster.run(put(cluster, leader, b"k"))
     cluster.run_for(0.15)
+
     read = cluster.call(away, lambda node: node.get(b"k", level=Level.ONE, max_staleness_s=0.1, timeout_s=0.05))
     return cluster.run(read).revision
 

@@ -50,7 +50,8 @@ def test_recovery_without_the_pending_writes_is_refuted(capfd):
 
 
 def test_recovery_from_the_longest_log_is_refuted():
-    halves = [DiskLoss(4, True, ("n1", "n2")), DiskLoss(4, True, ("n3", "n4"))]  # one keeps the deposed leader
+    # One of the halves keeps the deposed leader.
+    halves = [DiskLoss(n=4, encrypted=True, lost=("n1", "n2")), DiskLoss(n=4, encrypted=True, lost=("n3", "n4"))]
     assert [*map(wrong_keys, halves)] == [[], []]
     with injected("longest-log"):
         assert sorted(map(wrong_keys, halves)) == [[], ["quorum/1"]]

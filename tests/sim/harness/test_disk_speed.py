@@ -29,7 +29,7 @@ def write_duration_s(cluster, size):
 
 def test_a_write_waits_for_its_bytes_while_the_event_loop_runs(single_node):
     loop = single_node.processes["n1"].loop
-    assert write_duration_s(single_node, 10) < 0.05
+    assert write_duration_s(single_node, size=10) < 0.05
 
     for _ in range(2):  # after a quick sync, and after a slow one
         began_s = single_node.time.now
@@ -48,4 +48,4 @@ def test_the_journal_waits_for_one_sync_of_another_thread(single_node, syncs):
     single_node._offload(single_node.processes["n1"].loop, write_file)
     single_node.run_for(0.01)
 
-    assert write_duration_s(single_node, 10) == pytest.approx(1 / syncs, abs=0.03)
+    assert write_duration_s(single_node, size=10) == pytest.approx(1 / syncs, abs=0.03)

@@ -96,6 +96,7 @@ def test_unreachable_holder_needs_a_fault_of_that_holder(new_scene, kind, target
 @pytest.mark.parametrize(
     ("level", "deletes", "excuses"),
     [(None, TOMBSTONES - 1, {}), (None, TOMBSTONES, {"no_tombstone": 1}), (11, 0, {"held_level": 1})],
+    ids=["tombstone kept", "tombstone dropped", "held level"],
 )
 def test_key_may_come_back_if_its_delete_is_forgotten(new_scene, level, deletes, excuses):
     scene = new_scene(level)
@@ -110,12 +111,13 @@ def test_key_that_comes_back_too_early_is_a_violation(new_scene, monkeypatch):
     scene.faults.append(PlannedFault(0, 99, "isolate", (scene.holder,)))
     scene.put_and("delete")
     scene.delete_other_keys(TOMBSTONES - 1)
+
     with pytest.raises(Violation, match="last write was None"):
         scene.final_excuses()
 
 
 def test_put_may_lose_to_a_dropped_tombstone_at_level_10(new_scene):
-    scene = new_scene(10)
+    scene = new_scene(level=10)
     scene.put_and()
     scene.delete_other_keys(TOMBSTONES + 1)
     assert scene.final_excuses() == {"held_level": 1}
@@ -123,9 +125,10 @@ def test_put_may_lose_to_a_dropped_tombstone_at_level_10(new_scene):
 
 def test_put_that_is_lost_before_any_tombstone_is_dropped_is_a_violation(new_scene, monkeypatch):
     monkeypatch.setattr("kvstore.state.effects.hint_order.last_written", lambda *_: (1 << 63, 0, "", 0))
-    scene = new_scene(10)
+    scene = new_scene(level=10)
     scene.put_and()
     scene.delete_other_keys(TOMBSTONES)
+
     with pytest.raises(Violation, match="has ended with None"):
         scene.final_excuses()
 
@@ -148,22 +151,23 @@ def test_wiped_voter_must_have_had_a_write_at_all(new_scene, has_confirmed):
 def test_partition_must_cut_a_link_that_the_holder_needs(new_scene, alone, is_excused):
     scene = new_scene()
     nodes = sorted(NODES, key=lambda name: name != getattr(scene, alone))
-    scene.faults.append(PlannedFault(0, 99, "halves", tuple(nodes), 1))
+    scene.faults.append(PlannedFault(0, 99, "halves", tuple(nodes), amount=1))
     assert bool(scene.put_and("read").excuses) == is_excused
 
 
 @pytest.mark.parametrize(("lossy", "is_excused"), [("leader", True), ("bystander", False)])
 def test_packet_loss_must_hit_a_link_that_the_holder_needs(new_scene, lossy, is_excused):
     scene = new_scene()
-    scene.faults.append(PlannedFault(0, 99, "packet-loss", (getattr(scene, lossy),), 20))
+    scene.faults.append(PlannedFault(0, 99, "packet-loss", (getattr(scene, lossy),), amount=20))
     assert bool(scene.put_and("read").excuses) == is_excused
 
 
 @pytest.mark.parametrize("is_other_follower_paused", [False, True])
 def test_packet_loss_at_a_follower_delays_a_leader_only_without_a_healthy_majority(new_scene, is_other_follower_paused):
     scene = new_scene()
-    lossy, other = scene.bystander, scene.holder
-    scene.faults.append(PlannedFault(0, 99, "packet-loss", (lossy,), 20))
+    lossy = scene.bystander
+    other = scene.holder
+    scene.faults.append(PlannedFault(0, 99, "packet-loss", (lossy,), amount=20))
     if is_other_follower_paused:
         scene.faults.append(PlannedFault(0, 99, "pause", (other,)))
     sequence = RequestSequence(began_s=0, first_term=scene.cluster.invariants.last_elected_term)
@@ -176,9 +180,11 @@ def test_unreachable_holder_does_not_excuse_the_loss_of_a_later_write(new_scene)
     scene = new_scene()
     scene.faults.append(PlannedFault(0, 99, "isolate", (scene.holder,)))
     sequence = scene.put_and("write", "read")
+
     pending, _, read = sequence.answered
     read.shown = pending.value
     scene.client._check_responses(sequence)
+
     with pytest.raises(Violation, match="after its client had left"):
         scene.final_excuses()
 
@@ -189,6 +195,7 @@ def test_many_deletes_are_no_excuse_while_the_mark_is_kept(new_scene, monkeypatc
     scene.put_and("delete")
     for _ in range(TOMBSTONES + 1):
         scene.delete_other_keys(1)  # the same key each time, so there is only one more mark
+
     with pytest.raises(Violation, match="last write was None"):
         scene.final_excuses()
 
@@ -197,9 +204,8 @@ def test_many_deletes_are_no_excuse_while_the_mark_is_kept(new_scene, monkeypatc
 def test_lost_disk_excuses_only_what_was_not_handed_off(new_scene, monkeypatch, was_handed_off):
     monkeypatch.setattr("kvstore.state.effects.hint_order.last_written", lambda *_: (1 << 63, 0, "", 0))
     scene = new_scene()
-    scene.faults.append(
-        PlannedFault(0, 0, "clock-jump", (scene.holder,), 5_000)
-    )  # no excuse either: the key has one write
+    # The jump of the clock is no excuse either, because the key has only one write.
+    scene.faults.append(PlannedFault(0, 0, "clock-jump", (scene.holder,), amount=5_000))
     isolate(scene.cluster, scene.holder)
     scene.cluster.run_for(2.0)  # without a leader, the holder sends nothing that could arrive after the wipe
     scene.put_and()
@@ -214,6 +220,7 @@ def test_lost_disk_excuses_only_what_was_not_handed_off(new_scene, monkeypatch, 
 @pytest.mark.parametrize(
     ("level", "is_held_up", "expected"),
     [(None, False, [False, False]), (None, True, [True, False]), (11, True, [True, True])],
+    ids=["handed off", "held up", "held up at level 11"],
 )
 def test_late_copy_counts_only_until_the_acknowledged_one_is_in_the_log(new_scene, level, is_held_up, expected):
     scene = new_scene(level)
@@ -221,9 +228,10 @@ def test_late_copy_counts_only_until_the_acknowledged_one_is_in_the_log(new_scen
     recorded = History().invoke("put", b"k", b"v", scene.holder, "one", cluster.time.now)
     if is_held_up:
         isolate(cluster, scene.holder)
-    recorded.receipt = write_one(cluster, scene.holder, b"k", b"v", b"name")
+
+    recorded.receipt = write_one(cluster, scene.holder, b"k", b"v", idempotency_token=b"name")
     cluster.run_for(1.0)
-    write_one(cluster, scene.leader, b"k", b"v", b"name")
+    write_one(cluster, scene.leader, b"k", b"v", idempotency_token=b"name")
     cluster.run_for(0.1)
     before_healing = write(cluster, scene.leader, b"other", b"v").revision
 

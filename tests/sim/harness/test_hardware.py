@@ -67,6 +67,7 @@ def test_blocked_process_reads_its_backlog_at_once():
     network.up("b", receiver)
     network.listen(receiver, Reader, "b", 1)
     sender.run_until_complete(send())
+
     assert reads == [b"1", b"234"]
 
 

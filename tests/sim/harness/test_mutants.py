@@ -53,7 +53,7 @@ def test_stored_plan_passes_without_its_mutant(mutant):
 def leader_has_a_long_turn():
     with closing(three_nodes()) as cluster:
         leader = cluster.leader()
-        LongTurn(cluster, leader, 2.0)
+        LongTurn(cluster, leader, seconds=2.0)
         cluster.run_for(1.5)
         assert cluster.leader() == leader, "a busy leader was deposed"
 
@@ -61,7 +61,7 @@ def leader_has_a_long_turn():
 def leader_freezes_in_a_long_turn():
     with closing(three_nodes()) as cluster:
         leader = cluster.leader()
-        LongTurn(cluster, leader, 10.0)
+        LongTurn(cluster, leader, seconds=10.0)
         cluster.pause(leader)
         cluster.run_for(3.0)
         assert cluster.leader() != leader, "a frozen leader stays"
@@ -76,7 +76,10 @@ def lose_the_only_founder(cluster):
 
 
 def successor_is_cut_off_while_its_log_names_only_its_predecessor():
-    with closing(ChangingCluster(1)) as cluster, knobs_set({"APPEND_ENTRIES_MAX": 1, "IN_FLIGHT_MESSAGES_MAX": 1}):
+    with (
+        closing(ChangingCluster(founders=1)) as cluster,
+        knobs_set({"APPEND_ENTRIES_MAX": 1, "IN_FLIGHT_MESSAGES_MAX": 1}),
+    ):
         lose_the_only_founder(cluster)
         cluster.add("n1")
         cluster.start("n1")
@@ -88,7 +91,7 @@ def successor_is_cut_off_while_its_log_names_only_its_predecessor():
 
 
 def waiting_node_restarts_with_the_settings_of_the_only_founder():
-    with closing(ChangingCluster(1)) as cluster:
+    with closing(ChangingCluster(founders=1)) as cluster:
         lose_the_only_founder(cluster)
         cluster.start("n1")
         cluster.run_for(0.1)
@@ -102,7 +105,8 @@ def waiting_node_restarts_with_the_settings_of_the_only_founder():
 
 def key_is_rotated_while_a_hint_is_pending():
     with closing(SimCluster(NODES)) as cluster:
-        cluster.vaults["n3"] = keys = vault(1)
+        keys = vault(1)
+        cluster.vaults["n3"] = keys
         cluster.start_all()
         cluster.run_for(2.0)
         isolate(cluster, "n3")
@@ -126,6 +130,7 @@ def follower_needs_a_damaged_snapshot_that_cannot_be_replaced():
         cluster.on_boot.append(lambda process, opened: stores.update({process.name: opened.snapshots}))
         cluster.start_all()
         cluster.run_for(2.0)
+
         leader, follower, _ = leader_and_followers(cluster)
         cluster.kill(follower)
         cluster.run_for(1.0)
@@ -147,23 +152,26 @@ def follower_needs_a_damaged_snapshot_that_cannot_be_replaced():
 def refused_put_is_repeated_at_level_one():
     with closing(three_nodes()) as cluster:
         leader = cluster.leader()
-        push = commands.atomic_batch((), [steps.Push((b"k",), 0, (b"x",), 0)])
+        push = commands.atomic_batch((), [steps.Push((b"k",), left=0, elements=(b"x",), only_if_present=0)])
         cluster.run(cluster.call(leader, lambda node: node.write(push, timeout_s=2.0)))
         with pytest.raises(WrongType):
             write(cluster, leader, b"k", b"v", idempotency_token=b"name")
+
         delete = commands.atomic_batch((), [steps.Delete((b"k",))])
         cluster.run(cluster.call(leader, lambda node: node.write(delete, timeout_s=2.0)))
 
-        pending = write_one(cluster, leader, b"k", b"v", b"name")
+        pending = write_one(cluster, leader, b"k", b"v", idempotency_token=b"name")
         cluster.run_for(0.5)
         assert receipt(cluster, leader, pending).state == "superseded", "a refused put counts as committed"
 
 
 def name_of_a_role_ends_with_a_line_end():
     with closing(SimCluster(("n1",))) as cluster, deterministic(cluster):
-        protocols = cluster.redis = Protocols(cluster)
+        protocols = Protocols(cluster)
+        cluster.redis = protocols
         cluster.start_all()
         cluster.run_for(1.0)
+
         headers = {"Content-Type": "application/json"}
         reply = cluster.run(protocols.http("n1", "POST", "/v1/auth/roles", headers, rb'{"name": "app\n"}'))
         assert reply.status == 400

@@ -32,11 +32,11 @@ def run_trials(trials: list[Trial], fault: NodeFailure) -> list[Observation]:
 @pytest.mark.parametrize("fault", long_except(FAULTS, ["kill"]))
 @pytest.mark.parametrize("n", [1, 2, 3, *(pytest.param(n, marks=pytest.mark.long) for n in (4, 5))])
 def test_every_subset_matches_its_prediction(n: int, fault: NodeFailure) -> None:
-    found = evaluate(run_trials(exhaustive_trials(n), fault), [0.1, 0.3], unreached=[], problems=[])
-    assert [note for note in found.notes if "MISMATCH" in note] == []
-    assert found.verdict == "confirmed"
-    assert len(found.subsets) == 3 * 2 * (2**n - 1)
-    assert [row["kind"] for row in found.kinds] == [
+    evaluation = evaluate(run_trials(exhaustive_trials(n), fault), [0.1, 0.3], unreached=[], problems=[])
+    assert [note for note in evaluation.notes if "MISMATCH" in note] == []
+    assert evaluation.verdict == "confirmed"
+    assert len(evaluation.subsets) == 3 * 2 * (2**n - 1)
+    assert [row["kind"] for row in evaluation.kinds] == [
         "ttl",
         "lease",
         "transaction",
@@ -45,20 +45,21 @@ def test_every_subset_matches_its_prediction(n: int, fault: NodeFailure) -> None
         "setting",
         "read",
     ]
-    assert {row["verdict"] for row in found.kinds} == {"confirmed" if n > 2 else "inconclusive"}
+    assert {row["verdict"] for row in evaluation.kinds} == {"confirmed" if n > 2 else "inconclusive"}
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("trials", [10, 400])
 def test_random_trials_confirm_the_exact_formula_and_reject_the_documented_one(trials: int) -> None:
-    found = evaluate(
+    evaluation = evaluate(
         run_trials(plan_trials([Layout(4)], [0.5], trials, seed=7, every=False), "kill"),
         [0.5],
         unreached=[],
         problems=[],
     )
-    quorum = next(cell for cell in found.cells if cell["level"] == "quorum")
-    assert found.verdict == "confirmed"
+
+    quorum = next(cell for cell in evaluation.cells if cell["level"] == "quorum")
+    assert evaluation.verdict == "confirmed"
     assert quorum["trials"] == trials
     if trials >= 400:
         assert quorum["p_value_documented"] < 0.001 < quorum["p_value_exact"]
@@ -75,17 +76,19 @@ def test_command_resumes_and_reports_how_to_reproduce_the_run(tmp_path: Path) ->
 
     odds("--trials", "2", "--p", "0.1,0.5")
     kept = (tmp_path / "trials.jsonl").read_text()
-    found = odds("--trials", "3", "--p", "0.1,0.5", "--budget", "9", "--over-time", "60", "--mttf", "5", "--mttr", "5")
+
+    report = odds("--trials", "3", "--p", "0.1,0.5", "--budget", "9", "--over-time", "60", "--mttf", "5", "--mttr", "5")
     assert (tmp_path / "trials.jsonl").read_text().startswith(kept)
-    assert found["trials"] == 12
-    assert [(each["n"], each["seconds"], each["wrong"]) for each in found["over_time"]] == [(1, 60, []), (2, 60, [])]
-    assert found["command"] == (
+    assert report["trials"] == 12
+    assert [(each["n"], each["seconds"], each["wrong"]) for each in report["over_time"]] == [(1, 60, []), (2, 60, [])]
+    assert report["command"] == (
         "kv chaos odds --nodes 1,2 --p 0.1,0.5 --trials 3 --jobs 1 --over-time 60 --mttf 5 --mttr 5 --simulate "
         f"--out {tmp_path}"
     )
     assert {"odds.html", "odds.svg"} <= {path.name for path in tmp_path.iterdir()}
+
     again = odds("--trials", "3", "--p", "0.1,0.5", "--over-time", "60", "--mttf", "5", "--mttr", "5")
-    assert {**again, "seconds": 0, "command": ""} == {**found, "seconds": 0, "command": ""}
+    assert {**again, "seconds": 0, "command": ""} == {**report, "seconds": 0, "command": ""}
 
 
 def run_command(arguments: str) -> tuple[int, dict[str, Any]]:
@@ -97,18 +100,18 @@ def run_command(arguments: str) -> tuple[int, dict[str, Any]]:
 
 @pytest.mark.long
 def test_layouts_of_five_nodes_are_confirmed():
-    code, found = run_command("--zones 3+2,2+2+1 --zone-p 0.1% --p 0.1%")
-    assert (code, found["trials"]) == (0, 62)
-    assert [row["served"]["quorum"] for row in found["zone_counts"]] == [0, 2, 2, 2, 2]
+    code, report = run_command("--zones 3+2,2+2+1 --zone-p 0.1% --p 0.1%")
+    assert (code, report["trials"]) == (0, 62)
+    assert [row["served"]["quorum"] for row in report["zone_counts"]] == [0, 2, 2, 2, 2]
 
 
 @pytest.mark.parametrize("jobs", [1, pytest.param(2, marks=pytest.mark.long)])
 def test_mutant_is_refuted_with_zones(jobs):
-    code, found = run_command(f"--zones 1+1 --zone-p 10% --p 0% --mutant half-quorum --jobs {jobs}")
-    quorum = found["cells"][1]
+    code, report = run_command(f"--zones 1+1 --zone-p 10% --p 0% --mutant half-quorum --jobs {jobs}")
+    quorum = report["cells"][1]
     assert (code, quorum["exact"], quorum["observed"]) == pytest.approx((1, 0.81, 0.99))
     assert (
-        found["command"]
+        report["command"]
         == f"kv chaos odds --p 0 --zones 1+1 --zone-p 0.1 --jobs {jobs} --simulate --mutant half-quorum"
     )
 
@@ -122,29 +125,30 @@ def test_subsets_have_no_time_limit_unless_one_is_given(options, code, monkeypat
 
 def test_simulated_trial_is_deterministic() -> None:
     trial = Trial(3, ("n1", "n2"), leader_failed=True)
-    assert simulate(trial, "isolate", 5) == simulate(trial, "isolate", 5)
+    assert simulate(trial, "isolate", seed=5) == simulate(trial, "isolate", seed=5)
 
 
 @pytest.mark.long
 def test_random_failures_over_time_match_the_formulas() -> None:
     """The time lost to failover is reported separately."""
-    record = simulate_over_time(FailureModel(3, 20.0, 10.0, 300.0, 2))
+    record = simulate_over_time(FailureModel(n=3, mttf_s=20.0, mttr_s=10.0, seconds=300.0, seed=2))
     assert not isinstance(record, str), record
-    found = evaluate_over_time(record)
-    assert (found["wrong"], found["verdict"]) == ([], "confirmed")
-    assert found["failures"] > 10
-    for stats in found["levels"].values():
+    evaluation = evaluate_over_time(record)
+
+    assert (evaluation["wrong"], evaluation["verdict"]) == ([], "confirmed")
+    assert evaluation["failures"] > 10
+    for stats in evaluation["levels"].values():
         assert stats["probes"] == 300
         assert stats["not_served"] == pytest.approx(stats["structural"]["unavailability"], abs=0.05)
-    assert found["levels"]["quorum"]["down"] > 20
-    assert found["levels"]["quorum"]["failover_loss"] > 0
+    assert evaluation["levels"]["quorum"]["down"] > 20
+    assert evaluation["levels"]["quorum"]["failover_loss"] > 0
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("mutant", ["half-quorum", "one-by-leader"])
 def test_broken_level_is_detected_by_random_failures_over_time(mutant: str) -> None:
     with MUTANTS[mutant]():
-        record = simulate_over_time(FailureModel(4, 20.0, 20.0, 600.0, 3))
+        record = simulate_over_time(FailureModel(n=4, mttf_s=20.0, mttr_s=20.0, seconds=600.0, seed=3))
     assert not isinstance(record, str), record
     assert evaluate_over_time(record)["verdict"] == "refuted"
 
@@ -167,11 +171,13 @@ MINORITY_FAILS = Trial(3, ("n1",), leader_failed=False)
 def test_first_use_that_needs_every_member_is_detected_although_plain_puts_are_served() -> None:
     with MUTANTS["first-use-all"]():
         all_alive, one_down = run_trials([Trial(3, (), leader_failed=False), MINORITY_FAILS], "kill")
+
     assert all_alive.mismatched_kinds() == []
     refused = ["store/ttl", "store/event", "store/collection", "store/setting"]
     assert one_down.errors == dict.fromkeys(refused, "upgrade_incomplete")
-    found = evaluate([all_alive, one_down], [0.1], unreached=[], problems=[])
-    assert (found.verdict, {cell["mismatches"] for cell in found.cells}) == ("refuted", {0})
+
+    evaluation = evaluate([all_alive, one_down], [0.1], unreached=[], problems=[])
+    assert (evaluation.verdict, {cell["mismatches"] for cell in evaluation.cells}) == ("refuted", {0})
 
 
 def test_kind_that_is_acknowledged_without_effect_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -45,7 +45,9 @@ def test_writes_wait_for_the_election_and_succeed():
 def test_a_write_that_is_applied_twice_refutes_the_run(fault):
     with MUTANTS["blind-resend"]():
         # In most trials, but not in all, the fault meets a write that is replicated and not yet answered.
-        observations = (simulate(Trial(3, ("n1",), True, 0.1, number), fault, seed=1) for number in range(12))
+        observations = (
+            simulate(Trial(3, ("n1",), leader_failed=True, p=0.1, number=number), fault, seed=1) for number in range(12)
+        )
         observation = next(each for each in observations if each.wrong)
 
     assert observation.wrong[0].endswith("was sent once, and applied 2 times")

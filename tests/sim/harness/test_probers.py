@@ -34,7 +34,7 @@ from tests.support.store.sim_levels import NODES, leader_and_followers, three_no
 
 PLAN = Schedule(0, tight=True, nodes=NODES, spares=(), faults=(), clients=(), shape=Shape(monitored=True), probers=True)
 CALM = [PlannedFault(2.5, 2.6, "slow", ())]
-LOAD = PlannedFault(0.3, 2.5, BulkWrites.name, NODES, 2_000)
+LOAD = PlannedFault(0.3, 2.5, BulkWrites.name, NODES, amount=2_000)
 ISOLATION = [PlannedFault(1.0, 2.8, "isolate", ("n3",))]
 RESTARTS = [LOAD._replace(amount=10), *(PlannedFault(at_s, at_s + 0.05, "kill", NODES) for at_s in (1.0, 1.8, 2.6))]
 
@@ -55,6 +55,7 @@ def check_detection(names, faults, bug, problem, **knobs):
                 found = run(plan).problem
             if found is not None:
                 break
+
         assert str(found).startswith(f"Violation: {problem}")
         assert run(plan).problem is None
 
@@ -64,14 +65,15 @@ def test_ordinary_plans_have_probers():
 
 
 def test_read_that_joins_a_request_in_flight_is_noticed():
+    call_leader = QuorumReads._call_leader
     requests = {}
 
-    async def join(reads, leader, call=QuorumReads._call_leader):
+    async def join(reads, leader):
         if reads not in requests or requests[reads].done():
-            requests[reads] = asyncio.ensure_future(call(reads, leader))
+            requests[reads] = asyncio.ensure_future(call_leader(reads, leader))
         return await requests[reads]
 
-    faults = [PlannedFault(0.3, 4.0, "slow", (), 30), *CALM]
+    faults = [PlannedFault(0.3, 4.0, "slow", (), amount=30), *CALM]
     check_detection("reads", faults, patch.object(QuorumReads, "_call_leader", join), "a stale read")
 
 
@@ -85,9 +87,10 @@ def test_read_that_the_leader_serves_alone_is_noticed():
 @pytest.mark.parametrize("delay_s", [0.1, 0.6, 0.95, 1.5])
 def test_delayed_read_index_does_not_serve_a_later_read(delay_s):
     """Few seeds delay a response for this long without an election."""
+    call_leader = QuorumReads._call_leader
 
-    async def delayed(reads, leader, call=QuorumReads._call_leader):
-        response = await call(reads, leader)
+    async def delayed(reads, leader):
+        response = await call_leader(reads, leader)
         await asyncio.sleep(delay_s)
         return response
 
@@ -96,6 +99,7 @@ def test_delayed_read_index_does_not_serve_a_later_read(delay_s):
 
     cluster = three_nodes()
     leader, follower, _ = leader_and_followers(cluster)
+
     with patch.object(QuorumReads, "_call_leader", delayed):
         reads = {}
         for _ in range(40):  # more than may be in flight
@@ -106,7 +110,9 @@ def test_delayed_read_index_does_not_serve_a_later_read(delay_s):
 
 
 def test_watch_that_skips_an_installed_snapshot_is_noticed():
-    def skip(watches, copy=Watches._copy_changes_to_backlog):
+    copy = Watches._copy_changes_to_backlog
+
+    def skip(watches):
         watches._captured = max(watches._captured, watches.state.machine.compacted)
         copy(watches)
 
@@ -121,9 +127,10 @@ def test_progress_that_overtakes_events_is_noticed():
 
 
 def test_lease_that_is_renewed_only_once_is_noticed():
+    renew = LeaseKeeper._renew
     renewed = set()
 
-    async def renew_once(keeper, timers, term, ttls_ms, deadline, renew=LeaseKeeper._renew):
+    async def renew_once(keeper, timers, term, ttls_ms, deadline):
         if (keeper, *ttls_ms) not in renewed:
             renewed.add((keeper, *ttls_ms))
             await renew(keeper, timers, term, ttls_ms, deadline)
@@ -155,7 +162,9 @@ def test_watch_that_outlasts_its_permission_is_noticed():
     check_detection("revocations", [PlannedFault(4.0, 4.1, "slow", ())], bug, "revoked access was used: a watch")
 
 
-@pytest.mark.parametrize(("verb", "fact", "value"), [(DELETE, "lease_keys", ()), (ADMIN, "session_owner", "")])
+@pytest.mark.parametrize(
+    ("verb", "fact", "value"), [(DELETE, "lease_keys", ()), (ADMIN, "session_owner", "")], ids=["lease", "session"]
+)
 def test_access_through_a_lease_or_session_is_noticed(verb, fact, value):
     bug = patch.object(Authorizer, fact, return_value=value)
     with patch.dict(REQUESTS_BY_VERB, {verb: REQUESTS_BY_VERB[verb]}, clear=True):
@@ -176,7 +185,9 @@ def test_forbidden_requests_lack_nothing_but_the_permission(verb):
 
 
 def test_write_that_runs_again_below_its_floor_is_noticed():
-    def keep_floor(sessions, session, floor, forget=Sessions._forget_below):
+    forget = Sessions._forget_below
+
+    def keep_floor(sessions, session, floor):
         forget(sessions, session, floor)
         session.floor = 1
 

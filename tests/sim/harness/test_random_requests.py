@@ -3,7 +3,9 @@
 import os
 import subprocess
 import sys
+from contextlib import AbstractContextManager
 from itertools import islice
+from typing import NamedTuple
 from unittest import mock
 
 import pytest
@@ -28,49 +30,77 @@ def test_a_seed_gives_one_trace_in_every_process():
     environment = {**os.environ, "PYTHONPATH": SOURCES, "PYTHONHASHSEED": "7"}
     other = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=True)
     results = [run(make_schedule(seed)) for seed in seeds]
+
     assert other.stdout.split()[::-1] == [result.trace_hash for result in results]
     assert not other.stderr
     assert sum(result.counts["restricted_requests"] for result in results) > 50
 
 
-def call_timeouts_refusals(error, to_problem=KvError.to_problem):
-    return to_problem(error) | ({"outcome": "not_applied"} if isinstance(error, DeadlineExceeded) else {})
+# The faulty versions below call the methods that they replace.
+REAL_TO_PROBLEM = KvError.to_problem
+REAL_TAKE_QUEUE = Watch._take_queue
+REAL_CHECK = Authorizer.check
+REAL_RIGHTS = Authenticator.rights
 
 
-def use_unknown_code(error, to_problem=KvError.to_problem):
-    return to_problem(error) | {"code": "surprise"}
+def call_timeouts_refusals(error):
+    return REAL_TO_PROBLEM(error) | ({"outcome": "not_applied"} if isinstance(error, DeadlineExceeded) else {})
 
 
-def skip_every_other_event(watch, take=Watch._take_queue):
-    return take(watch)[::2]
+def use_unknown_code(error):
+    return REAL_TO_PROBLEM(error) | {"code": "surprise"}
 
 
-def allow_everything(authorizer, _need, count_refusal=True, check=Authorizer.check):
-    return check(authorizer, lambda _rights: None, count_refusal)
+def skip_every_other_event(watch):
+    return REAL_TAKE_QUEUE(watch)[::2]
 
 
-def keep_first_rights(authenticator, caller, rights=Authenticator.rights):
-    current = rights(authenticator, caller)
+def allow_everything(authorizer, _need, count_refusal=True):
+    return REAL_CHECK(authorizer, lambda _rights: None, count_refusal)
+
+
+def keep_first_rights(authenticator, caller):
+    current = REAL_RIGHTS(authenticator, caller)
+    first_rights = vars(authenticator)  # each authenticator has its own, by user
     if authenticator.store.auth.users[caller.user].roles:
-        vars(authenticator).setdefault(caller.user, current)
-    return vars(authenticator).get(caller.user, current)
+        first_rights.setdefault(caller.user, current)
+    return first_rights.get(caller.user, current)
+
+
+class FaultyServer(NamedTuple):
+    bug: AbstractContextManager
+    problem: str  # a part of the message with which a run must fail
+    workload: str = "requests"
 
 
 FAULTS = {
-    "a revoked role": mock.patch.object(Authenticator, "rights", keep_first_rights),
-    "undocumented error": mock.patch.object(KvError, "to_problem", use_unknown_code),
-    "refused took effect": mock.patch.object(KvError, "to_problem", call_timeouts_refusals),
-    "applied twice": mock.patch.object(parse, "idempotency_token", return_value=None),
-    "but the store had": mock.patch.object(PastOverrides, "note"),
-    "a watch shows": mock.patch.object(Watch, "_take_queue", skip_every_other_event),
-    "a permission was exceeded": mock.patch.object(Authorizer, "check", allow_everything),
+    "rights are cached forever": FaultyServer(
+        mock.patch.object(Authenticator, "rights", keep_first_rights), problem="a revoked role", workload="auth"
+    ),
+    "unknown error code": FaultyServer(
+        mock.patch.object(KvError, "to_problem", use_unknown_code), problem="undocumented error"
+    ),
+    "timeouts are called refusals": FaultyServer(
+        mock.patch.object(KvError, "to_problem", call_timeouts_refusals), problem="refused took effect"
+    ),
+    "idempotency keys are ignored": FaultyServer(
+        mock.patch.object(parse, "idempotency_token", return_value=None), problem="applied twice"
+    ),
+    "past reads show later values": FaultyServer(mock.patch.object(PastOverrides, "note"), problem="but the store had"),
+    "watches skip events": FaultyServer(
+        mock.patch.object(Watch, "_take_queue", skip_every_other_event), problem="a watch shows"
+    ),
+    "everything is allowed": FaultyServer(
+        mock.patch.object(Authorizer, "check", allow_everything), problem="a permission was exceeded", workload="auth"
+    ),
 }
 
 
-@pytest.mark.parametrize("problem", FAULTS)
-def test_a_faulty_server_is_detected(problem):
-    workload = "auth" if problem in ("a revoked role", "a permission was exceeded") else "requests"
+@pytest.mark.parametrize("name", FAULTS)
+def test_a_faulty_server_is_detected(name):
+    bug, problem, workload = FAULTS[name]
     # Slow disks let short timeouts expire, and put several changes into one entry.
     requests = plan(fault(3.0, 5.0, "slow-sync", *THREE, amount=30), redis=(workload,))
-    with FAULTS[problem]:
+
+    with bug:
         assert any(problem in problem_of(requests._replace(seed=seed)) for seed in range(60))

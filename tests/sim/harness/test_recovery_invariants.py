@@ -47,8 +47,10 @@ def test_recovery_that_ignores_an_unreadable_tail_is_noticed():
 
 
 def test_run_with_damaged_files_tries_a_recovery():
-    writes = (Operation(1.0, PUT, "k0", "n1", "quorum", None, 20, 1.0),) * 6
-    plan = Schedule(1, False, ("n1",), (), (), (writes,))._replace(storage=(DAMAGE,))
+    writes = (Operation(1.0, PUT, "k0", "n1", "quorum", condition=None, size=20, timeout_s=1.0),) * 6
+    plan = Schedule(seed=1, tight=False, nodes=("n1",), spares=(), faults=(), clients=(writes,))._replace(
+        storage=(DAMAGE,)
+    )
     with patch.object(log_replay, "merge_logs", side_effect=survivors.Unrecoverable("refused")):
         assert "Unrecoverable: refused" in run(plan).problem
 

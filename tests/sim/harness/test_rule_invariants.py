@@ -142,7 +142,16 @@ class Tour:
         engine.notify_proposals()  # so that a step runs after the pause, before the sockets are read
         self.inject("pause", self.follower, seconds=0.6)
 
-        stale = Append(engine.term - 1, 1, 1, 0, commit_index=1, sync_commit=False, reserve=False, entries=[])
+        stale = Append(
+            engine.term - 1,
+            seq=1,
+            prev_index=1,
+            prev_term=0,
+            commit_index=1,
+            sync_commit=False,
+            reserve=False,
+            entries=[],
+        )
         engine.peer_message(self.leader.name, stale, more=True)
         self.cluster.run_for(0.2)
 
@@ -152,7 +161,7 @@ class Tour:
             self.cluster.node(name).engine.peer_message(leader.name, leader.keepalive(name), more=True)
         self.cluster.run_for(0.02)
 
-        LongTurn(self.cluster, leader.name, 0.5)
+        LongTurn(self.cluster, leader.name, seconds=0.5)
         self.cluster.run_for(0.6)
 
     def install_a_snapshot(self):
@@ -189,7 +198,13 @@ def constant(owner, name, value):
 
 def after(owner, name, action):
     """A bug that calls `action` with the arguments of a function, after each call of it."""
-    return wrapped(owner, name, lambda original, *args: (original(*args), action(*args))[0])
+
+    def call_and_act(original, *args):
+        result = original(*args)
+        action(*args)
+        return result
+
+    return wrapped(owner, name, call_and_act)
 
 
 def in_append(kind, change):
@@ -277,6 +292,7 @@ def acknowledge_whole_log(original, follower, peer, message, *, success, index, 
     original(follower, peer, message, success=success, index=index, **rest)
 
 
+# Each key is a pattern for the start of the message that must report the bug.
 BUGS = {
     "R1: .* without a conflict": after(Core, "resign", drop_uncommitted_entries),
     "R2: ": after(Core, "extend", lambda core, *_: core._store.set_commit(core._store.last_index)),
@@ -344,10 +360,12 @@ def test_lost_directory_of_a_founder_may_campaign_without_its_registration():
         for other in {*FOUNDERS} - {name}:
             cluster.kill(other)
         host = cluster.start_on("returned", name, cluster.wiped_disks[name])
+
         with mock.patch.object(
             MembershipRules, "_check_right_to_vote", autospec=True, side_effect=MembershipRules._check_right_to_vote
         ) as check:
             cluster.run_for(2.0)
+
         assert cluster.node(host) is not None
         assert check.called
 

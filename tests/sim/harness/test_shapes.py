@@ -16,7 +16,15 @@ from kvstore.testing.cluster import PORT, silence_logs
 
 
 def plan_without_clients(origin, *faults, nodes=("n1",), seed=1):
-    return Schedule(seed, False, nodes, (), faults, (), shape=Shape(origin, len(nodes) - 1, monitored=True))
+    return Schedule(
+        seed,
+        tight=False,
+        nodes=nodes,
+        spares=(),
+        faults=faults,
+        clients=(),
+        shape=Shape(origin, len(nodes) - 1, monitored=True),
+    )
 
 
 def test_ordinary_plans_have_every_shape():
@@ -33,6 +41,7 @@ def test_every_change_of_members_is_carried_out(origin):
     faults = [PlannedFault(at_s, at_s + 2.0, kind, (name,)) for at_s, (kind, name) in zip(count(0.0, 1.5), changes)]
     silence_logs()
     simulation = Run(plan_without_clients(origin, *faults, nodes=("n1", "n2", "n3")))
+
     assert simulation.execute().problem is None
     members = simulation.cluster.node("n1").engine.configuration
     assert members.voters == ("n1", "n2")

@@ -69,6 +69,7 @@ def test_a_seed_gives_the_same_plan_and_a_plan_the_same_history_in_every_process
         "for seed in range(10): print(make_schedule(seed, members=True))",
         f"print(run({probed}).trace_hash)",
     )
+
     assert drawn == [str(make_schedule(seed, members=True)) for seed in range(10)]
     assert trace_hash == run(probed).trace_hash
 
@@ -95,7 +96,8 @@ def test_fast_path_of_the_raft_step_is_equivalent_to_the_full_step(monkeypatch, 
 
     Nodes must send the same bytes at the same times with and without it.
     """
-    decide, lean = Stepper._allows_lean_step, []
+    decide = Stepper._allows_lean_step
+    lean = []
 
     def decided(*arguments) -> bool:
         lean.append(decide(*arguments))
@@ -106,6 +108,7 @@ def test_fast_path_of_the_raft_step_is_equivalent_to_the_full_step(monkeypatch, 
     mixed = [run(each) for each in plans]
     assert problems(mixed) == {}
     assert sum(lean) > len(lean) / 4
+
     monkeypatch.setattr(Stepper, "_allows_lean_step", lambda *_: False)
     assert [run(each).trace_hash for each in plans] == [each.trace_hash for each in mixed]
 
@@ -143,10 +146,12 @@ def test_all_checks_pass_under_membership_changes() -> None:
 def test_slow_syncs_of_a_starting_node_end_with_their_fault() -> None:
     silence_logs()
     cluster = SimCluster(("n1",), seed=1)
-    SimNemesis(cluster, cluster.first_names).inject(PlannedFault(0.0, 1.0, SlowSync.name, ("n1",), 600))
+    SimNemesis(cluster, cluster.first_names).inject(PlannedFault(0.0, 1.0, SlowSync.name, ("n1",), amount=600))
     cluster.start_all()
+
     cluster.run_for(1.1)
     assert cluster.leader() is None, "its second sync has not returned"
+
     cluster.run_for(1.0)
     assert cluster.leader() == "n1"
     cluster.close()
@@ -169,11 +174,13 @@ def test_node_restarts_even_if_stopping_outlasts_the_fault() -> None:
     faults = SimNemesis(cluster, cluster.first_names)
     cluster.start_all()
     cluster.run_for(2.0)
+
     leader = str(cluster.leader())
-    faults.inject(PlannedFault(2.0, 2.001, "stop", (leader,), 0))
+    faults.inject(PlannedFault(2.0, 2.001, "stop", (leader,), amount=0))
     cluster.run_for(0.002)
     assert leader in cluster.processes, "it hands over first"
     assert cluster.starts[leader] == 1
+
     cluster.run_for(3.0)
     assert cluster.starts[leader] == 2
     assert cluster.converged()
@@ -186,35 +193,41 @@ def test_after_a_node_ran_twice_the_disk_with_the_later_vote_is_kept() -> None:
     faults = SimNemesis(cluster, cluster.first_names)
     cluster.start_all()
     cluster.run_for(2.0)
+
     leader = str(cluster.leader())
-    twice, away = [name for name in cluster.names if name != leader]
+    duplicated, away = [name for name in cluster.names if name != leader]
     cluster.kill(away)
     for other in cluster.names:
-        cluster.network.block(f"{twice}-copy", other)
-    faults.inject(PlannedFault(2.0, 6.0, "twin", (twice,)))
+        cluster.network.block(f"{duplicated}-copy", other)
+
+    faults.inject(PlannedFault(2.0, 6.0, "twin", (duplicated,)))
     cluster.kill(leader)
     cluster.start(away)
     cluster.run_for(3.0)
-    vote = cluster.monitors[twice].durable()[:2]
-    assert vote != cluster.monitors[f"{twice}-copy"].durable()[:2]
-    cluster.kill(twice)
+    vote = cluster.monitors[duplicated].durable()[:2]
+    assert vote != cluster.monitors[f"{duplicated}-copy"].durable()[:2]
+
+    cluster.kill(duplicated)
     cluster.run_for(1.1)
     assert not cluster.twins
-    assert cluster.monitors[twice].durable()[:2] == vote
+    assert cluster.monitors[duplicated].durable()[:2] == vote
     cluster.close()
 
 
 def directed_run(*faults: PlannedFault, trace: list[str]) -> Run:
     """A run of three nodes in which n1 takes the lead, and then acknowledges a write."""
     silence_logs()
-    write = Operation(1.5, PUT, "k0", "n1", "quorum", None, 20, 1.0)
+    write = Operation(1.5, PUT, "k0", "n1", "quorum", condition=None, size=20, timeout_s=1.0)
     faults = (PlannedFault(1.0, 1.3, "transfer", ("n1", "n1")), *faults)
-    return Run(Schedule(1, False, ("n1", "n2", "n3"), (), faults, ((write,),)), trace.append)
+    return Run(
+        Schedule(seed=1, tight=False, nodes=("n1", "n2", "n3"), spares=(), faults=faults, clients=((write,),)),
+        trace.append,
+    )
 
 
 def run_in_which_a_majority_diverges(trace: list[str]) -> Run:
     simulation = directed_run(
-        PlannedFault(2.0, 2.5, "old-copy", ("n3",)), PlannedFault(4.5, 4.6, "slow", (), 1), trace=trace
+        PlannedFault(2.0, 2.5, "old-copy", ("n3",)), PlannedFault(4.5, 4.6, "slow", (), amount=1), trace=trace
     )
     cluster = simulation.cluster
     for name in ("n2", "n3"):
@@ -292,6 +305,7 @@ def test_failure_report_has_replay_command_and_trace(tmp_path, monkeypatch):
     monkeypatch.setattr("kvjepsen.simulator.campaigns.make_schedule", lambda *_, **__: HELD_PLAN)
     path = write_report(0, tmp_path, mutant="hold-ignored", runs_max=5)
     text = path.read_text(encoding="utf-8")
+
     assert text.startswith("replay: kv chaos simulate --seeds 1 --seed 0 --mutant hold-ignored\n")
     assert "breaks: Violation: the held level has risen" in text
     assert "leads term" in text
@@ -313,6 +327,7 @@ def test_campaign_reports_failures_at_once_and_progress_on_interrupt(jobs: str, 
         failed = next(line for line in campaign_of_many.stderr if line.startswith("kv: seed "))
         campaign_of_many.send_signal(sent)
         stdout, stderr = campaign_of_many.communicate(timeout=300)
+
     seed = int(failed.split()[2].rstrip(":"))
     summary = json.loads(stdout)
     assert campaign_of_many.returncode == 130
@@ -345,28 +360,40 @@ def test_whole_plan_is_executed():
 def test_entry_on_a_lost_disk_counts_only_for_that_disks_member_identity():
     """Entry 5 is durable on n1 and on n2's lost first disk. It is on n2's second disk only in the last case."""
 
-    def watch(name: str, identity: str, durable: int, configuration: Configuration) -> NodeMonitor:
+    def disk_monitor(name: str, identity: str, durable: int, configuration: Configuration) -> NodeMonitor:
         monitor = NodeMonitor.__new__(NodeMonitor)
-        monitor.name, monitor.member_name, monitor.identity = name, name, identity
+        monitor.name = name
+        monitor.member_name = name
+        monitor.identity = identity
         monitor.journal = SimpleNamespace(
             durable_index=durable,
-            entries=[LogEntry(b"", 5, 1)],
+            entries=[LogEntry(b"", index=5, term=1)],
             log=SimpleNamespace(term_at=lambda _: 1),
             configuration=configuration,
         )
         monitor._disks = lambda: disks
         return monitor
 
-    def named(identity: str) -> Configuration:
+    def members_with_n2_as(identity: str) -> Configuration:
         pairs = (("n1", "one"), ("n2", identity), ("n3", "three"))
-        return Configuration(2, tuple(Member(name, "", "", True, bound) for name, bound in pairs))
+        return Configuration(
+            2, tuple(Member(name, peer="", http="", voter=True, identity=bound) for name, bound in pairs)
+        )
 
-    for identity, second, problem in (("old", 1, False), ("", 1, False), ("new", 1, True), ("new", 5, False)):
+    for identity, second_disk_index, has_problem in (
+        ("old", 1, False),
+        ("", 1, False),
+        ("new", 1, True),
+        ("new", 5, False),
+    ):
         disks: list[NodeMonitor] = []
-        configuration = named(identity)
-        disks += [watch("n1", "one", 5, configuration), watch("n2", "old", 5, configuration)]
-        disks += [watch("n2", "new", second, configuration), watch("n3", "three", 4, configuration)]
-        assert (disks[0]._why_not_durable(LogEntry(b"", 5, 1)) is not None) == problem
+        configuration = members_with_n2_as(identity)
+        disks += [disk_monitor("n1", "one", 5, configuration), disk_monitor("n2", "old", 5, configuration)]
+        disks += [
+            disk_monitor("n2", "new", second_disk_index, configuration),
+            disk_monitor("n3", "three", 4, configuration),
+        ]
+        assert (disks[0]._why_not_durable(LogEntry(b"", index=5, term=1)) is not None) == has_problem
 
 
 @pytest.mark.parametrize(
@@ -391,27 +418,32 @@ def test_election_is_forgotten_only_if_nothing_depended_on_it(voters, durable_te
         last_index=len(log_terms),
         log=SimpleNamespace(term_at=lambda index: log_terms[index - 1]),
     )
+
     monitor.on_restart()
     assert invariants.leader_of(2) == leader
 
 
 def test_receipt_query_is_retried_until_its_node_is_reachable() -> None:
     """Two followers converge without a connection between them, so that link may recover last."""
-    checked = Run(plan())
-    cluster, history, names = checked.cluster, checked.history, checked.schedule.nodes
+    simulation = Run(plan())
+    cluster = simulation.cluster
+    history = simulation.history
+    names = simulation.schedule.nodes
     cluster.start_all()
     cluster.run_for(2.0)
-    one = history.invoke("put", b"k", b"v", names[0], "one", cluster.time.now)
-    history.record_level_one_write(one, f"{names[0]}.1.1", cluster.time.now)
+    recorded = history.invoke("put", b"k", b"v", names[0], "one", cluster.time.now)
+    history.record_level_one_write(recorded, f"{names[0]}.1.1", cluster.time.now)
+
     for source, target in (names[:2], names[1::-1]):
         cluster.network.block(source, target)
         cluster.network.reset(source, target)
     cluster.run_for(0.1)
     with pytest.raises(MembersUnreachable):
-        cluster.run(cluster.call(names[1], lambda node: node.receipt(one.receipt, timeout_s=1.0)), timeout_s=10.0)
+        cluster.run(cluster.call(names[1], lambda node: node.receipt(recorded.receipt, timeout_s=1.0)), timeout_s=10.0)
+
     cluster.loop.call_later(1.0, cluster.network.heal_all)
-    cluster.run(checked.clients.query_receipts((names[1],)), timeout_s=10.0)
-    assert history.receipts[one].state == "unknown"
+    cluster.run(simulation.clients.query_receipts((names[1],)), timeout_s=10.0)
+    assert history.receipts[recorded].state == "unknown"
     cluster.close()
 
 
@@ -441,13 +473,17 @@ def test_run_with_workers_passes_in_a_restored_cluster():
 
 def test_name_ages_from_the_stamp_of_its_entry():
     """A hint from a node whose clock is ahead advances log time, and so can end the window of its own name."""
-    stamp = Stamp(1_000, 0, "n1", 0)
-    hint = commands.HintedPut(b"k", b"v", stamp.ms + 150, 0, b"name")
+    stamp = Stamp(ms=1_000, counter=0, node="n1", sequence=0)
+    hint = commands.HintedPut(b"k", b"v", ms=stamp.ms + 150, counter=0, idempotency_key=b"name")
     encoded = (
-        commands.encode_hints([hint], stamp, commands.Origin("n2", 1, 0, 1, wall_ms=stamp.ms)),
+        commands.encode_hints(
+            [hint], stamp, commands.Origin("n2", epoch=1, previous_epoch=0, first_sequence=1, wall_ms=stamp.ms)
+        ),
         commands.encode([commands.put(b"k", b"v", idempotency_token=b"name")], stamp),
     )
-    log = CommittedLog([LogEntry(REGULAR_ENTRY + command, index, 1) for index, command in enumerate(encoded, 2)])
+    log = CommittedLog(
+        [LogEntry(REGULAR_ENTRY + command, index=index, term=1) for index, command in enumerate(encoded, 2)]
+    )
     assert _repeated_after_ms(log) == {b"name": 150}
 
 
@@ -468,7 +504,15 @@ def test_only_voter_may_win_a_term_again_if_its_vote_was_lost():
 
 def test_member_of_an_earlier_founding_is_replaced_after_an_old_copy_of_a_disk():
     """Two nodes found the cluster. One of them forgets that, and founds it again with the third."""
-    simulation = Run(Schedule(1, False, ("n1", "n2", "n3"), (), (PlannedFault(5.0, 5.1, "slow", (), 1),), ()))
+    schedule = Schedule(
+        seed=1,
+        tight=False,
+        nodes=("n1", "n2", "n3"),
+        spares=(),
+        faults=(PlannedFault(5.0, 5.1, "slow", (), amount=1),),
+        clients=(),
+    )
+    simulation = Run(schedule)
     cluster = simulation.cluster
 
     async def lose_the_founding():
@@ -486,6 +530,7 @@ def test_member_of_an_earlier_founding_is_replaced_after_an_old_copy_of_a_disk()
 
     first_leader = cluster.tasks.start(lose_the_founding())
     result = simulation.execute()
+
     assert result.problem is None
     assert "cut_short" not in result.counts
     assert cluster.wiped == {first_leader.result()}
@@ -493,7 +538,16 @@ def test_member_of_an_earlier_founding_is_replaced_after_an_old_copy_of_a_disk()
 
 def test_time_to_recover_counts_from_the_last_of_many_queued_replacements(monkeypatch):
     monkeypatch.setattr("kvjepsen.simulator.run.HEAL_S_MAX", 5.0)
-    simulation = Run(Schedule(1, False, ("n1", "n2", "n3"), (), (PlannedFault(1.0, 1.1, "slow", (), 1),), ()))
+    simulation = Run(
+        Schedule(
+            seed=1,
+            tight=False,
+            nodes=("n1", "n2", "n3"),
+            spares=(),
+            faults=(PlannedFault(1.0, 1.1, "slow", (), amount=1),),
+            clients=(),
+        )
+    )
     members = simulation.faults.shared.members
 
     async def replace_at(at_s):

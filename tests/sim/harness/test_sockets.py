@@ -35,11 +35,14 @@ class End(asyncio.Protocol):
 
 class Link:
     def __init__(self, seed):
-        time, rng = VirtualTime(), random.Random(seed)
-        self.wire, self.server_loop = SimLoop(time), SimLoop(time)
+        time = VirtualTime()
+        rng = random.Random(seed)
+        self.wire = SimLoop(time)
+        self.server_loop = SimLoop(time)
         self.client = End(SimLoop(time), self.wire, rng, ("client", 1))
         self.server = End(self.server_loop, self.wire, rng, ("server", 2))
-        self.client.socket.other, self.server.socket.other = self.server.socket, self.client.socket
+        self.client.socket.other = self.server.socket
+        self.server.socket.other = self.client.socket
         for end in (self.client, self.server):
             end.socket.attach(end)
 
@@ -60,6 +63,7 @@ def test_a_client_that_does_not_read_stalls_the_writer_and_then_gets_everything(
     link.settle()
     assert link.server.events == ["pause"]
     assert link.server.socket.unacknowledged_bytes() == KERNEL_BUFFER_BYTES
+
     link.server.socket.close()
     link.client.socket.resume_reading()
     link.settle()
@@ -72,6 +76,7 @@ def test_a_half_closed_connection_still_carries_replies(link):
     link.client.socket.write_eof()
     link.settle()
     assert (link.server.received, link.server.events) == (b"request", ["eof"])
+
     link.server.socket.write(b"reply")
     link.settle()
     assert (link.client.received, link.server.socket.unacknowledged_bytes()) == (b"reply", 0)
@@ -81,6 +86,7 @@ def test_data_for_a_closed_socket_is_answered_with_a_reset(link):
     link.client.socket.close()
     link.settle()
     assert not link.server.socket.was_reset()
+
     link.server.socket.write(b"reply")
     link.settle()
     assert link.server.socket.was_reset()
@@ -92,6 +98,7 @@ def test_closing_with_unread_data_resets_the_connection(link):
     link.client.socket.pause_reading()
     link.server.socket.write(b"reply")
     link.settle()
+
     link.client.socket.close()
     link.settle()
     assert link.server.events == [ConnectionResetError]
@@ -105,6 +112,7 @@ def test_the_kernel_of_a_paused_process_acknowledges_and_knows_of_a_close(link):
     assert link.client.socket.unacknowledged_bytes() == 0
     assert link.server.socket.peer_has_closed()
     assert link.server.received == b""
+
     link.server_loop.resume()
     link.settle()
     assert (link.server.received, link.server.events) == (b"request", ["eof"])
@@ -117,7 +125,7 @@ def test_a_vanished_machine_acknowledges_nothing(link):
     assert (link.server.socket.unacknowledged_bytes(), link.server.events) == (len(b"reply"), [])
 
 
-@pytest.mark.parametrize(("keepalive", "events"), [(0, []), (1, [TimeoutError])])
+@pytest.mark.parametrize(("keepalive", "events"), [(0, []), (1, [TimeoutError])], ids=["without", "with"])
 def test_an_idle_connection_to_a_vanished_machine_ends_only_with_keepalive(link, keepalive, events):
     link.server.socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, keepalive)
     link.client.socket.vanish()

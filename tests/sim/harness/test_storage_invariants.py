@@ -15,8 +15,8 @@ from kvstore.storage.snapshots import SnapshotWriter
 from kvstore.testing import NodeFailed
 from tests.support.store.sim_levels import three_nodes
 
-WRITES = (Operation(0.5, PUT, "k0", "n1", "quorum", None, 3_000, 1.0),) * 10
-PLAN = Schedule(1, False, ("n1",), (), (), (WRITES,))
+WRITES = (Operation(0.5, PUT, "k0", "n1", "quorum", condition=None, size=3_000, timeout_s=1.0),) * 10
+PLAN = Schedule(seed=1, tight=False, nodes=("n1",), spares=(), faults=(), clients=(WRITES,))
 
 
 def test_snapshots_and_backups_of_a_correct_node_pass():
