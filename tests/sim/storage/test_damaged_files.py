@@ -42,13 +42,16 @@ def directory_after(writes, keys, *, crashes):
         cluster.vaults["n1"] = keys
         cluster.start_all()
         cluster.run_for(2.0)
+
         for number in range(writes):
             write(cluster, "n1", b"all/%d" % number, VALUE, ALL)
         cluster.run_for(0.5)
+
         isolate(cluster, "n1")
         cluster.run_for(2.0)  # a leader would still append the following writes to its log
         for number in range(writes):
             write_one(cluster, "n1", b"one/%d" % number, VALUE)
+
         if not crashes:
             cluster.run(cluster.stop("n1"))
         return cluster.disks["n1"].after_crash(KEPT)
@@ -58,12 +61,14 @@ def contents(disk, keys):
     """Everything that a node finds at its start. Raises CorruptData."""
     bootstrap = Bootstrap("n1", {name: f"{name}:1" for name in NODES}, "")
     opened = open_directory(disk, DATA_DIR, bootstrap, random.Random(1), segment_bytes=SIM_SEGMENT_BYTES, vault=keys)
-    journal, machine = opened.journal, opened.machine
+    journal = opened.journal
+    machine = opened.machine
     for command, index, term in journal.log.entries_after(machine.applied_index):
         if command[:1] == REGULAR_ENTRY:
             machine.apply(index, term, commands.decode(command[1:]))
         else:
             machine.skip(index, term)
+
     return {
         "identity": opened.identity._replace(incarnation=0),
         "members": (opened.initial, journal.configuration),
@@ -84,7 +89,8 @@ def files_of(disk):
 def last_write(disk, path):
     """The offsets of the last group, if `path` is the last segment of its journal."""
     folder = path.rpartition("/")[0]
-    if [f"{folder}/{name}" for name in disk.list(folder) if name.endswith(".seg")][-1:] != [path]:
+    segments = [f"{folder}/{name}" for name in disk.list(folder) if name.endswith(".seg")]
+    if segments[-1:] != [path]:
         return range(0)
     starts = list(record_starts(disk.read(path)))
     return range(max(start for start, kind in starts if kind == form.KIND_GROUP), starts[-1][0])
@@ -124,7 +130,9 @@ def test_damaged_directory_opens_whole_or_is_refused(writes, keys, crashes, plac
     assert (whole["keys"], whole["hints"]) == (writes, writes)
     assert disk.exists(f"{DATA_DIR}/journal/{1:016d}.seg") == (writes == 2)
     assert disk.exists(f"{DATA_DIR}/intents/{3:016d}.seg") == (writes > 2)
-    outcomes, losses = Counter(), []
+
+    outcomes = Counter()
+    losses = []
     for path in files_of(disk):
         for kind, inflict in kinds_of_damage(disk, path, places, crashes=crashes):
             damaged = disk.after_crash(KEPT)
@@ -140,6 +148,7 @@ def test_damaged_directory_opens_whole_or_is_refused(writes, keys, crashes, plac
                 found = contents(damaged, keys)
             if found != whole:
                 losses.append(f"{path}: {kind}")
+
     print(dict(outcomes))
     assert losses == []
     assert outcomes.keys() == {"opened", "refused"}
@@ -157,7 +166,7 @@ def test_damaged_directory_is_recovered_whole_or_the_loss_is_named(writes, keys,
             damaged = disk.after_crash(KEPT)
             inflict(damaged)
             try:
-                state = recover_state(damaged, [DATA_DIR], 2**42, keys, skip_bad_entries=True)
+                state = recover_state(damaged, [DATA_DIR], wall_ms=2**42, vault=keys, skip_bad_entries=True)
             except Unrecoverable:
                 assert path.endswith(".snap") or kind == "missing", f"{path}: {kind}"
                 continue
@@ -175,7 +184,9 @@ def test_read_error_in_any_block_loses_nothing_or_the_loss_is_named(writes, keys
     outcomes = set()
     for path, offset in places:
         try:
-            state = recover_state(FailingDisk(disk, path, offset), [DATA_DIR], 2**42, keys, skip_bad_entries=True)
+            state = recover_state(
+                FailingDisk(disk, path, offset), [DATA_DIR], wall_ms=2**42, vault=keys, skip_bad_entries=True
+            )
         except Unrecoverable:
             assert "snapshots" in path, (path, offset)
             continue
@@ -191,7 +202,7 @@ def test_read_error_in_any_block_loses_nothing_or_the_loss_is_named(writes, keys
     ids=["empty", "with its preallocated files"],
 )
 def test_directory_that_has_lost_a_folder_is_refused(folder, kept):
-    disk = directory_after(18, NO_KEYS, crashes=False)
+    disk = directory_after(writes=18, keys=NO_KEYS, crashes=False)
     for name in set(disk.list(f"{DATA_DIR}/{folder}")).difference(kept):
         disk.remove(f"{DATA_DIR}/{folder}/{name}")
     with pytest.raises(CorruptData, match=folder):
@@ -204,15 +215,17 @@ def test_damage_in_the_last_write_is_noticed_after_a_stop_even_if_it_filled_its_
 
     with closing(open_journal(SimDisk())) as empty:
         largest = max(size for size in range(SIM_SEGMENT_BYTES) if empty.fits_current_segment(size))
+
     for size in range(largest - 100, largest + 1):
         disk = SimDisk()
         with closing(open_journal(disk)) as journal:
-            journal.append(b"x" * size, 2, 0)
+            journal.append(b"x" * size, index=2, term=0)
             journal.set_commit(2)
             journal.sync()
             path = journal.segments[-1].path
         with closing(open_journal(disk.after_crash(KEPT))) as intact:
             assert intact.last_index == 2
+
         disk.flip(path, disk.read(path).index(b"x" * size))
         with pytest.raises(CorruptData):
             open_journal(disk)

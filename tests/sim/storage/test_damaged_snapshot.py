@@ -41,6 +41,7 @@ def cluster(request):
         cluster.vaults = {name: vault(1, active=request.param) for name in NODES}
         cluster.start_all()
         cluster.run_for(2.0)
+
         cluster.kill(others(cluster.leader())[0])
         cluster.run_for(1.0)
         for number in range(8):
@@ -76,8 +77,10 @@ def assert_repaired(cluster, name):
 def test_follower_catches_up_although_the_leaders_snapshot_is_damaged(cluster, kind):
     leader = cluster.leader()
     damage_snapshot(cluster, kind)
+
     cluster.start_all()
     cluster.run_for(3.0)
+
     assert cluster.converged()
     assert cluster.leader() == leader
     assert_repaired(cluster, leader)
@@ -104,6 +107,7 @@ def test_snapshot_that_a_worker_cannot_load_is_replaced(cluster, kind):
     damage_snapshot(cluster, kind)
     with pytest.raises((CorruptData, OSError)):
         cluster.run(cluster.call(cluster.leader(), load))
+
     cluster.run_for(0.5)
     assert cluster.run(cluster.call(cluster.leader(), load))
     assert_repaired(cluster, cluster.leader())
@@ -114,10 +118,12 @@ def test_repair_waits_for_disk_space_and_its_alarm_ends_some_time_later(cluster,
     leader = cluster.leader()
     damage_snapshot(cluster, "flipped frame")
     cluster.disks[leader].fill()
+
     cluster.start_all()
     cluster.run_for(4.0)
     (alarm,) = cluster.node(leader).alarms
     assert "cannot restart" in alarm.detail
+
     cluster.disks[leader].fill(1 << 30)
     cluster.run_for(10.0)
     assert cluster.converged()
@@ -126,8 +132,10 @@ def test_repair_waits_for_disk_space_and_its_alarm_ends_some_time_later(cluster,
 
 def test_snapshot_that_is_known_to_be_damaged_is_not_sent_again(cluster, monkeypatch):
     monkeypatch.setattr(snapshot_repair.SnapshotRepair, "_try_to_replace", AsyncMock(return_value=False))
-    monkeypatch.setattr("kvstore.raft.leader.SnapshotTransfer", transfer := Mock(wraps=SnapshotTransfer))
+    transfer = Mock(wraps=SnapshotTransfer)
+    monkeypatch.setattr("kvstore.raft.leader.SnapshotTransfer", transfer)
     damage_snapshot(cluster, "flipped frame")
+
     cluster.start_all()
     cluster.run_for(5.0)
     assert transfer.call_count == 1

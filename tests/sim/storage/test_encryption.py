@@ -31,12 +31,14 @@ def test_rotation_waits_for_a_snapshot_that_is_being_received(monkeypatch):
         cluster.vaults = {name: vault(1) for name in NODES}
         cluster.start_all()
         cluster.run_for(2.0)
+
         name = others(cluster.leader())[0]
         cluster.stop(name)
         cluster.run_for(1.0)
         for number in range(8):
             write(cluster, cluster.leader(), b"%d" % number, b"v" * 2_000)
         cluster.run_for(1.5)
+
         cluster.start(name)
         run_until(
             cluster, lambda: any("received" in each for each in cluster.disks[name].list(f"{DATA_DIR}/snapshots"))
@@ -49,8 +51,9 @@ def test_rotation_waits_for_a_snapshot_that_is_being_received(monkeypatch):
         cluster.run_for(8.0)
         assert rotation.in_use()[1] == 1
 
-        heal(cluster, 8.0)
+        heal(cluster, seconds=8.0)
         assert rotation.done
+
         cluster.vaults[name].replace(ring(2))
         cluster.kill(name)
         cluster.start(name)

@@ -13,7 +13,7 @@ from tests.support.store.changing_cluster import ChangingCluster
 
 @pytest.mark.parametrize("clean_up_has_bug", [False, True])
 def test_disk_error_while_receiving_a_snapshot_stops_the_node(monkeypatch, clean_up_has_bug):
-    with closing(ChangingCluster(1)) as cluster:
+    with closing(ChangingCluster(founders=1)) as cluster:
         cluster.found()
         cluster.compact_logs()
 

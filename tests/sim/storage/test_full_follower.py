@@ -148,6 +148,7 @@ def test_snapshot_that_never_fits_costs_little_traffic(monkeypatch):
         fill_n3(cluster)
         follower = running(cluster, "n3").engine._follower
         monkeypatch.setattr(follower, "_receive_chunk", receive := Mock(wraps=follower._receive_chunk))
+
         cluster.run(cluster.call("n1", lambda node: node._disk_recovery._take_snapshot()))
         cluster.run_for(2.5)
         assert 0 < sum(len(call.args[0].data) for call in receive.call_args_list) <= 3 << 10
@@ -155,12 +156,13 @@ def test_snapshot_that_never_fits_costs_little_traffic(monkeypatch):
 
 def test_two_of_four_voters_need_a_lagging_full_follower_for_deletes():
     with cluster_with_disks((ROOMY, ROOMY, ROOMY, 86)) as cluster:
-        put_noise(cluster, b"junk", 49)
+        put_noise(cluster, b"junk", mib=49)
         lead = running(cluster, "n1").engine.leadership
         assert lead._majority_can_store_deletes()
 
         cluster.kill("n2")
-        lead.progress["n2"].room = lead.progress["n2"].reserve = False
+        lead.progress["n2"].room = False
+        lead.progress["n2"].reserve = False
         assert not lead._majority_can_store_deletes()
         cluster.run_for(1.0)
         write(cluster, "n1", b"junk/0", None)
@@ -213,7 +215,7 @@ def test_leader_takes_few_snapshots_for_a_follower_that_stays_full(live_mib, is_
 @pytest.mark.parametrize("extra_mib", [(0, 0), (40, 20), (ROOMY, 20), (ROOMY, ROOMY)], ids=str)
 def test_all_members_return_on_equal_and_unequal_disks(smallest_mib, extra_mib):
     with cluster_with_disks(tuple(smallest_mib + extra for extra in (*extra_mib, 0))) as cluster:
-        put_noise(cluster, b"live", 2)
+        put_noise(cluster, b"live", mib=2)
         put_noise(cluster, b"junk", int(smallest_mib))
         assert "n3" in full_members(cluster)
 
@@ -231,8 +233,8 @@ def test_all_members_return_on_equal_and_unequal_disks(smallest_mib, extra_mib):
 )
 def test_all_members_return_after_more_deletes_if_the_leader_had_no_room_for_a_snapshot(n1_mib, n2_mib, n3_mib):
     with cluster_with_disks((n1_mib, n2_mib, n3_mib)) as cluster:
-        put_noise(cluster, b"live", 2)
-        put_noise(cluster, b"junk", 400)
+        put_noise(cluster, b"live", mib=2)
+        put_noise(cluster, b"junk", mib=400)
         cluster.disks["n1"].fill(free_bytes=MIB)
         delete_junk(cluster)
         cluster.run_for(5.0)

@@ -25,7 +25,8 @@ from tests.support.store.vaults import ring
 
 SEGMENT_BYTES = 64 << 10
 SETTINGS = RaftSettings(snapshot_log_bytes=2 * SEGMENT_BYTES, log_keep_bytes=SEGMENT_BYTES // 2)  # as in production
-KEYS, VALUE_BYTES = 200, 12_000
+KEYS = 200
+VALUE_BYTES = 12_000
 STATE_BYTES = KEYS * VALUE_BYTES
 
 
@@ -88,7 +89,7 @@ def test_explicit_interval_does_not_grow(filled_cluster, grows):
     cluster = filled_cluster(grows=grows)
     compaction = running(cluster, "n1").compaction
     before = compaction.taken_total
-    overwrite(cluster, 12)
+    overwrite(cluster, count=12)
     assert compaction.taken_total - before == (0 if grows else 1)
 
 
@@ -100,6 +101,7 @@ def test_members_usually_take_their_snapshots_apart(filled_cluster):
         cluster.run_for(0.01)
         for name in NODES:
             indices[name].add(running(cluster, name)._snapshots.latest().index)
+
     taken = sum(map(len, indices.values()))
     assert taken > 20
     assert len(set().union(*indices.values())) > 2 / 3 * taken
@@ -110,38 +112,46 @@ def test_follower_catches_up_from_the_disk_of_a_restarted_leader(filled_cluster)
     *others, behind = leader_and_followers(cluster)
     cluster.kill(behind)
     overwrite(cluster, KEYS // 4)
+
     for name in others:
         cluster.power_off(name)
         cluster.start(name)
     cluster.run_for(2.0)
     log = running(cluster, cluster.leader()).raft_log
-    before = log.read_bytes_total
+    read_bytes_before = log.read_bytes_total
+
     cluster.start(behind)
     cluster.run_for(2.0)
+
     assert cluster.converged()
     assert running(cluster, behind).compaction.installed_total == 0
-    assert log.memory_bytes < SEGMENT_BYTES < STATE_BYTES // 5 < log.read_bytes_total - before
+    assert log.memory_bytes < SEGMENT_BYTES < STATE_BYTES // 5 < log.read_bytes_total - read_bytes_before
 
 
 def test_subscriber_gets_the_whole_log_although_a_newer_snapshot_covers_it(filled_cluster):
     cluster = filled_cluster()
     node = running(cluster, "n1")
     first = node.machine.applied_index + 1
-    overwrite(cluster, 40)
-    initial, last = node.subscribe(mock.Mock()), node.machine.applied_index
+    overwrite(cluster, count=40)
+    initial = node.subscribe(mock.Mock())
+    last = node.machine.applied_index
+
     cluster.run(start_snapshot(cluster))
     cluster.run_for(2.0)
     assert [index for index, _, _ in initial.entries] == list(range(first, last + 1))
+
     cluster.run_for(2.0)
     assert node.raft_log.first_index > first
 
 
 def test_graceful_stop_leaves_no_log_to_replay(filled_cluster):
     cluster = filled_cluster()
-    overwrite(cluster, 40)
+    overwrite(cluster, count=40)
     digest = running(cluster, "n1").machine.digest
+
     cluster.run(cluster.stop("n1"))
     assert used_bytes(cluster.disks["n1"]) < STATE_BYTES + 8 * SEGMENT_BYTES
+
     cluster.start("n1")
     cluster.run_for(1.0)
     node = running(cluster, "n1")
@@ -153,11 +163,14 @@ def test_slow_snapshot_delays_writes_so_that_the_log_stays_short(filled_cluster,
     cluster = filled_cluster()
     monkeypatch.setattr(snapshot, "SNAPSHOT_FRAME_RECORDS", 1)
     monkeypatch.setattr(limits, "SNAPSHOT_BATCH_FRAMES_MAX", 1)
-    overwrite(cluster, 1)
-    taken, compaction = start_snapshot(cluster), running(cluster, "n1").compaction
+    overwrite(cluster, count=1)
+
+    taken = start_snapshot(cluster)
+    compaction = running(cluster, "n1").compaction
     while not taken.done():
         cluster.run(asyncio.gather(*(start_write(cluster, "n1", b"hot", bytes(VALUE_BYTES)) for _ in range(4))))
         cluster.run_for(0.002)
+
     assert taken.result()
     assert compaction.pacing.delays_total
     assert STATE_BYTES / 4 < compaction.log_bytes_since_snapshot < STATE_BYTES * 2 / 3
@@ -166,19 +179,22 @@ def test_slow_snapshot_delays_writes_so_that_the_log_stays_short(filled_cluster,
 def test_deleted_data_counts_as_memory_until_the_running_snapshot_ends(filled_cluster):
     cluster = filled_cluster()
     node = running(cluster, "n1")
-    disk_responds, offload = asyncio.Event(), node.compaction._offload
+    disk_responds = asyncio.Event()
+    offload = node.compaction._offload
 
     async def wait_for_disk(work):
         await disk_responds.wait()
         return await offload(work)
 
     node.compaction._offload = wait_for_disk
-    overwrite(cluster, 1)
+    overwrite(cluster, count=1)
     taken = start_snapshot(cluster)
+
     for number in range(KEYS):
         write(cluster, "n1", b"key%03d" % number, b"")
     assert node.machine.size_bytes < STATE_BYTES / 4
     assert node.estimated_memory_bytes > STATE_BYTES
+
     disk_responds.set()
     cluster.run(taken)
     assert node.estimated_memory_bytes < STATE_BYTES / 4
@@ -203,10 +219,12 @@ def test_log_does_not_pile_up_in_memory_behind_one_slow_disk(filled_cluster, mon
         cluster.hang_disk(names[member], 8.0)
     else:
         cluster.sync_s[names[member]] = 0.1
+
     for _ in range(40):
         write(cluster, names[2], b"key", bytes(VALUE_BYTES), timeout_s=5.0)
         assert running(cluster, names[member]).raft_log.memory_bytes < 4 * SEGMENT_BYTES
     assert (cluster.leader() != names[0]) == (hangs and member == 0)
+
     cluster.run_for(8.0)
     assert cluster.converged()
 
@@ -217,9 +235,11 @@ def test_disk_that_suffices_for_frequent_snapshots_stays_sufficient(filled_clust
     cluster.run_for(2.0)
     cluster.disks["n1"].fill(STATE_BYTES + 10 * SEGMENT_BYTES)
     compaction = running(cluster, "n1").compaction
+
     with mock.patch.object(snapshot_interval, "log") as log:
         for _ in range(20):
-            overwrite(cluster, 4)
+            overwrite(cluster, count=4)
+
     assert compaction.failed_total == 0
     assert [call.args for call in log.warning.call_args_list] == [("snapshot_interval_shortened",)]
     assert compaction.interval.free_bytes_wanted > cluster.disks["n1"].free_bytes("")
@@ -227,7 +247,7 @@ def test_disk_that_suffices_for_frequent_snapshots_stays_sufficient(filled_clust
 
 def test_deleting_a_quarter_frees_its_space_and_the_log_within_seconds(filled_cluster):
     cluster = filled_cluster()
-    overwrite(cluster, 40)
+    overwrite(cluster, count=40)
     delete = commands.delete_range(b"key000", b"key050")
     cluster.run(cluster.call("n1", lambda node: node.write(delete, timeout_s=2)))
     cluster.run_for(4.0)
@@ -237,9 +257,10 @@ def test_deleting_a_quarter_frees_its_space_and_the_log_within_seconds(filled_cl
 def test_old_encryption_key_is_unused_within_seconds(filled_cluster):
     keys = Vault(ring(1, 2), random.Random(1).randbytes)
     cluster = filled_cluster(vaults={"n1": keys})
-    overwrite(cluster, 60)
+    overwrite(cluster, count=60)
     renewal = running(cluster, "n1").renewal
     assert renewal.in_use()[1] > 12
+
     keys.replace(ring(2, 1))
     renewal.on_key_rotated()
     cluster.run_for(6.0)
@@ -254,11 +275,12 @@ def test_key_rotation_during_writes_takes_one_snapshot(filled_cluster):
     start_write(cluster, leader, b"key", b"value")
     while node.raft_log.tail[-1][1] == node.machine.applied_index:
         cluster.run_for(0.0001)
-    before = node.compaction.taken_total
+    taken_before = node.compaction.taken_total
+
     keys.replace(ring(2, 1))
     node.renewal.on_key_rotated()
     cluster.run_for(6.0)
-    assert (set(node.renewal.in_use()), node.compaction.taken_total - before) == ({2}, 1)
+    assert (set(node.renewal.in_use()), node.compaction.taken_total - taken_before) == ({2}, 1)
 
 
 @pytest.mark.long
@@ -267,6 +289,7 @@ def test_random_runs_reach_these_paths():
     with mock.patch.object(Node, "start", autospec=True, side_effect=Node.start) as start:
         for seed in range(40):
             simulate(seed)
+
     nodes = [call.args[0] for call in start.call_args_list]
     assert any(node.raft_log.read_bytes_total for node in nodes)
     assert any(node.compaction.interval.bytes > node.compaction.interval.bytes_min for node in nodes)

@@ -58,6 +58,7 @@ def test_puts_are_refused_at_quota_until_a_delete(cluster, level):
     keys, error = fill(cluster, follower, level)
     assert 8 <= len(keys) <= 10
     assert (error.outcome, "'data_bytes_max'" in error.detail) == ("not_applied", True)
+
     for key in keys[:3]:
         write(cluster, follower, key, None, level)
     cluster.run_for(0.5)
@@ -70,6 +71,7 @@ def test_members_with_different_quotas_keep_equal_state(cluster):
     leader, small, _ = leader_and_followers(cluster)
     set_quota(cluster, 2_000, [small])
     set_quota(cluster, 10_000, [leader])
+
     keys, _ = fill(cluster, small)
     cluster.run_for(0.5)
     assert len(keys) == 8
@@ -96,7 +98,11 @@ def test_operations_adding_no_data_work_at_the_quota(cluster):
     assert cluster.run(cluster.call(follower, lambda node: node.open_session(timeout_s=2)))
     assert transact(txn_steps.Delete(b"a")).succeeded
     with pytest.raises(StorageFull):
-        transact(txn_steps.Delete(b"b"), txn_steps.Nested((), (), (txn_steps.Put(b"c", b"1", 0),)))
+        transact(
+            txn_steps.Delete(b"b"),
+            txn_steps.Nested(comparisons=(), then=(), otherwise=(txn_steps.Put(b"c", b"1", lease=0),)),
+        )
+
     ops = [put_item(b"c", b"1"), BatchItem(b"b", QUORUM, commands.delete(b"b"))]
     put, deleted = cluster.run(cluster.call(follower, lambda node: batch_of(node, ops, timeout_s=2)))
     assert "'data_bytes_max'" in put.detail
@@ -119,6 +125,7 @@ def test_follower_that_is_low_on_memory_stops_all_growth_but_no_delete_or_lock(c
     write(cluster, leader, b"old", VALUE, ALL)
     cluster.run(cluster.call(low, lambda node: node.low_memory.report("little is left")))
     assert alarms(cluster, other) == {("memory_low", low)}
+
     for name in NODES:
         for level in (ONE, QUORUM):
             with pytest.raises(StorageFull, match=f"{low} is close to its memory limit"):
@@ -143,9 +150,11 @@ def test_learner_that_is_low_on_memory_stops_no_writes(monkeypatch):
     with closing(SimCluster(NODES, spares=["n4"])) as cluster:
         cluster.start_all()
         cluster.run_for(2.0)
+
         cluster.run(cluster.call("n1", lambda node: node.add_member("n4", "n4:8481", timeout_s=5)))
         cluster.start("n4")
         cluster.run_for(2.0)
+
         cluster.run(cluster.call("n4", lambda node: node.low_memory.report("little is left")))
         assert ("memory_low", "n4") in alarms(cluster, "n1")
         for name in NODES:
@@ -156,11 +165,13 @@ def test_learner_that_is_low_on_memory_stops_no_writes(monkeypatch):
 def test_data_size_is_unchanged_by_restart(cluster):
     for number in range(40):
         write(cluster, "n1", b"key/%d" % (number % 7), None if number in (20, 39) else bytes(number * 150), ALL)
+
     node = running(cluster, "n1")
     size = node.machine.data_bytes
     records, _, _ = node.machine.range(b"", None, limit=100, bytes_max=1 << 20)
     assert size == sum(256 + len(key) + len(record.value) for key, record in records)
     assert node.compaction.taken_total
+
     cluster.kill("n1")
     cluster.start("n1")
     cluster.run_for(2.0)
@@ -173,6 +184,7 @@ def test_data_size_is_unchanged_by_restart(cluster):
         [(("n1",), False, ()), (("n1",), True, ()), (NODES, False, ()), (NODES, False, ["n3"])],
         [(("n1",), True, ()), (NODES, False, ())],
     ),
+    ids=["one node", "one node restarts", "three nodes", "leader has room"],
 )
 def test_writes_resume_when_everything_is_deleted_from_full_disks(names, restart, roomy, monkeypatch):
     # The proportions of production: two segments of log per snapshot, four of the largest entries per segment.
@@ -183,9 +195,11 @@ def test_writes_resume_when_everything_is_deleted_from_full_disks(names, restart
     settings = RaftSettings(snapshot_log_bytes=2 * segment_bytes, log_keep_bytes=segment_bytes // 2)
     cluster = SimCluster(names, settings=settings, segment_bytes=segment_bytes, disk_bytes=int(14.9 * segment_bytes))
     for name in roomy:  # it becomes the leader, and its own disk never fills
-        cluster.disks[name].capacity_bytes, cluster.priorities[name] = 1 << 30, 100
+        cluster.disks[name].capacity_bytes = 1 << 30
+        cluster.priorities[name] = 100
     cluster.start_all()
     cluster.run_for(2.0)
+
     noise = random.Random(1)
     keys, _ = fill(cluster, "n1", make=lambda: noise.randbytes(8_000))
     cluster.run_for(3.0)
@@ -194,12 +208,14 @@ def test_writes_resume_when_everything_is_deleted_from_full_disks(names, restart
     cluster.run_for(3.0)
     with pytest.raises(StorageFull):
         write(cluster, "n1", b"after", b"1")
-    op = (b"runaway/", b"runaway0")
-    cluster.run(cluster.call("n1", lambda n: n.write(commands.delete_range(*op), timeout_s=2)))
+
+    delete_all = commands.delete_range(b"runaway/", b"runaway0")
+    cluster.run(cluster.call("n1", lambda node: node.write(delete_all, timeout_s=2)))
     if restart:
         cluster.kill("n1")
         cluster.start("n1")
     cluster.run_for(10.0)
+
     assert value(cluster, "n1", keys[0]) is None
     assert write(cluster, "n1", b"after", b"1", ALL).outcome == "committed"
     cluster.close()

@@ -35,15 +35,17 @@ def delete_and_compact(cluster, end):
 
 @pytest.mark.parametrize("restart", long_after(1, [False, True]))
 def test_every_member_returns_the_space_of_deleted_keys(cluster, restart):
-    empty = max(used_bytes(cluster))
+    empty_bytes = max(used_bytes(cluster))
     fill(cluster)
     if restart:
         cluster.kill("n2")
         cluster.start("n2")
         cluster.run_for(2.0)
-    assert min(used_bytes(cluster)) > empty + 75_000
-    delete_and_compact(cluster, None)
-    assert max(used_bytes(cluster)) < empty + 20_000
+    assert min(used_bytes(cluster)) > empty_bytes + 75_000
+
+    delete_and_compact(cluster, end=None)
+    assert max(used_bytes(cluster)) < empty_bytes + 20_000
+
     taken = snapshots_taken(cluster)
     cluster.run_for(10.0)
     assert snapshots_taken(cluster) == taken
@@ -53,6 +55,7 @@ def test_deleting_a_small_share_causes_no_snapshot(cluster):
     fill(cluster)
     for name in NODES:
         cluster.run(cluster.call(name, lambda node: node.backups.take(ONE, 5.0))).close()
+
     taken = snapshots_taken(cluster)
     delete_and_compact(cluster, b"k001")
     assert snapshots_taken(cluster) == taken

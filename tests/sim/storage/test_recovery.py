@@ -26,7 +26,7 @@ from tests.support.store.machines import hint_put
 from tests.support.store.vaults import vault
 
 MEMBERS = {f"n{number}": f"host:{number}" for number in range(1, 6)}
-STAMP = Stamp(1_000, 0, "n1", 0)
+STAMP = Stamp(ms=1_000, counter=0, node="n1", sequence=0)
 EPOCH = 1 << 32
 KEYS = vault(1)
 
@@ -38,7 +38,12 @@ class Member:
         bootstrap = Bootstrap(name, MEMBERS, token)
         self.opened = open_directory(disk, name, bootstrap, random.Random(name), segment_bytes=12 << 10, vault=keys)
         self.journal = self.opened.journal
-        self.append(commands.encode([commands.set_setting(FEATURE_LEVEL, LEVEL)], Stamp(founded_ms, 0, "n1", 0)), 1)
+        self.append(
+            commands.encode(
+                [commands.set_setting(FEATURE_LEVEL, LEVEL)], Stamp(founded_ms, counter=0, node="n1", sequence=0)
+            ),
+            term=1,
+        )
         self.commit()
 
     def append(self, command, term):
@@ -54,7 +59,12 @@ class Member:
         return self
 
     def hand_off(self, node, sequence, key):
-        return self.append(commands.encode_hints([hint(key)], STAMP, Origin(node, EPOCH, 0, sequence, 5_000)), 1)
+        return self.append(
+            commands.encode_hints(
+                [hint(key)], STAMP, Origin(node, EPOCH, previous_epoch=0, first_sequence=sequence, wall_ms=5_000)
+            ),
+            term=1,
+        )
 
     def accept(self, *ops, epoch=EPOCH):
         hints = self.opened.hints
@@ -107,7 +117,7 @@ def damage(disk, folder, key):
 def recover(disk, *names, **options):
     """Recover with the directories in both orders, and check that nothing is written."""
     operations = disk.operations
-    state, mirrored = (recover_state(disk, each, 5_000, KEYS, **options) for each in (names, names[::-1]))
+    state, mirrored = (recover_state(disk, each, wall_ms=5_000, vault=KEYS, **options) for each in (names, names[::-1]))
     assert state.machine.digest == mirrored.machine.digest
     assert disk.operations == operations
     return state
@@ -120,6 +130,7 @@ def keys_of(state):
 def test_longest_log_is_chosen_and_the_pending_writes_of_all_are_added(disk):
     Member(disk, "n1").put("a").accept(hint("x")).close()
     Member(disk, "n2", KEYS).put("abc").accept(hint("y")).close()
+
     state = recover(disk, "n1", "n2")
     assert (keys_of(state), state.log.reason) == ("abcxy", "it is the longest of the highest term")
     # Their receipts still work, and their revisions cannot be those of lost writes.
@@ -138,6 +149,7 @@ def test_committed_entry_wins_over_a_higher_term(disk, proof):
     """Figure 8 of the Raft paper: a leader of term 4 has committed the entry of term 2."""
     proof(Member(disk, "n1").put("a", term=2)).close()
     Member(disk, "n2").put("bc", term=3).close()
+
     state = recover(disk, "n1", "n2")
     assert (keys_of(state), state.log.reason) == ("a", "n2 lacks the committed entry 3")
     assert state.log.conflicts == ["log entries 3 to 4 of term 3 in n2"]
@@ -148,6 +160,7 @@ def test_entries_that_conflict_with_the_chosen_log_are_named(disk):
     Member(disk, "n1").put("ab").put("cde", term=2).close()
     Member(disk, "n2").put("a").put("xy", term=3).close()
     Member(disk, "n3").put("a").close()
+
     state = recover(disk, "n1", "n2", "n3")
     assert keys_of(state) == "axy"
     assert state.log.conflicts == ["log entry 4 of term 1 in n1", "log entries 5 to 7 of term 2 in n1"]
@@ -160,6 +173,7 @@ def test_log_that_a_received_snapshot_was_about_to_replace_is_ignored(disk):
     (name,) = disk.list("n2/snapshots")
     with closing(disk.open(f"n1/snapshots/{name}", create=True)) as file:
         file.pwrite(disk.read(f"n2/snapshots/{name}"), 0)
+
     assert keys_of(recover(disk, "n1")) == "e"
 
 
@@ -170,8 +184,11 @@ def test_write_of_a_lost_node_is_taken_from_a_log_that_is_not_chosen(disk):
 
 
 def test_latest_of_the_pending_writes_of_a_key_wins(disk):
-    Member(disk, "n1").put("a").accept(hint("x", 2_000), hint("y", 2_003)).close()
-    deletes = (HintedDelete(key, ms, 0, None) for key, ms in ((b"a", 500), (b"x", 2_001), (b"y", 2_002)))
+    Member(disk, "n1").put("a").accept(hint("x", ms=2_000), hint("y", ms=2_003)).close()
+    deletes = (
+        HintedDelete(key, ms, counter=0, idempotency_key=None)
+        for key, ms in ((b"a", 500), (b"x", 2_001), (b"y", 2_002))
+    )
     Member(disk, "n2").accept(*deletes).close()
     assert keys_of(recover(disk, "n1", "n2")) == "ay"
 
@@ -188,9 +205,10 @@ def test_damage_in_any_record_that_the_snapshot_covers_is_passed_over(disk, keys
     member = Member(disk, "n1", keys).put("a").put("b", term=2).snapshot()
     starts = [start for start, _ in record_starts(disk.read(segment("n1/journal")))]
     member.put("cd", term=3).close()
+
     for offset in range(starts[0], starts[-1], 3):
         disk.flip(segment("n1/journal"), offset, offset % 8)
-        state = recover_state(disk, ["n1"], 5_000, keys)
+        state = recover_state(disk, ["n1"], wall_ms=5_000, vault=keys)
         assert (keys_of(state), bool(state.survivors[0].damage)) == ("abcd", True)
         disk.flip(segment("n1/journal"), offset, offset % 8)
 
@@ -205,6 +223,7 @@ def test_damage_in_the_last_entry_is_passed_over_if_the_snapshot_covers_it(disk)
 def test_unreadable_entry_is_named_or_taken_from_another_survivor(disk, key, loss):
     Member(disk, "n1").put("abc").close()
     damage(disk, "n1/journal", key)
+
     with pytest.raises(Unrecoverable, match=rf"(?s){loss}.*--skip-bad-entries.*n1/journal/0+1.seg: .* offset \d+"):
         recover(disk, "n1")
     assert keys_of(recover(disk, "n1", skip_bad_entries=True)) == "abc".replace(key, "")
@@ -229,6 +248,7 @@ def test_entry_that_an_unreadable_group_has_replaced_is_not_trusted(disk):
     *_, (end, _) = record_starts(disk.read(segment("n1/journal")))
     member.put("b", term=2).close()
     disk.flip(segment("n1/journal"), end - 1)
+
     with pytest.raises(Unrecoverable, match="log entry 3"):
         recover(disk, "n1")
 
@@ -259,6 +279,7 @@ def test_damaged_snapshot_is_replaced_by_the_data_of_another_survivor(disk):
     member.journal.reset(4, 1, member.opened.initial)
     member.put("c").close()
     disk.flip(member.opened.snapshots.latest().path, 300)
+
     with pytest.raises(Unrecoverable, match=r"snapshot that is damaged or missing; n1/snapshots/\S+: "):
         recover(disk, "n1", skip_bad_entries=True)
 
@@ -280,6 +301,7 @@ def test_read_error_that_loses_nothing_is_passed_over(disk, keys, part):
         "old records": (segment("n1/journal"), 9_000),
         "header padding": (segment("n1/intents"), 5_000),
     }[part]
+
     state = recover(FailingDisk(disk, path, offset), "n1", "n2")
     assert keys_of(state) == "abx"
     assert state.survivors[0].damage[0].startswith(f"{path}: ")
@@ -290,8 +312,10 @@ def test_read_error_that_hides_the_end_of_a_log_is_named(disk, path, offset):
     Member(disk, "n1").put("ab").close()
     Member(disk, "n2").put("a").close()
     failing = FailingDisk(disk, path, offset)
+
     with pytest.raises(Unrecoverable, match=path):
         recover(failing, "n1", "n2")
+
     state = recover(failing, "n1", "n2", skip_bad_entries=True)
     assert (keys_of(state), state.losses[0]) == ("a", "any entries at the end of the log of n1")
 
@@ -306,6 +330,7 @@ def test_snapshot_of_a_diverged_member_is_avoided(disk):
     Member(disk, "n1").put("ab").snapshot().close()
     Member(disk, "n2").put("a").snapshot().close()
     disk.open(f"n1/{DIVERGED_MARKER_PREFIX}4", create=True).close()
+
     state = recover(disk, "n1", "n2")
     assert (keys_of(state), state.log.snapshot.index) == ("ab", 3)
 
@@ -329,6 +354,7 @@ def test_older_snapshot_of_a_member_that_has_lost_its_newest_is_used(disk):
     member.journal.reset(6, 1, member.opened.initial)
     member.put("e").close()
     Member(disk, "n2").put("a").snapshot().close()
+
     state = recover(disk, "n1", "n2", skip_bad_entries=True)
     assert (keys_of(state), state.losses) == ("abce", ("log entry 6",))
 
@@ -344,9 +370,10 @@ def test_damaged_identity_does_not_bring_back_a_deleted_write(disk):
     member = Member(disk, "n1").accept(hint("x"), hint("y")).hand_off("n1", 1, "x").put("a")
     # The second delete pushes out the tombstone of the first.
     for op in (commands.set_setting(TOMBSTONES_MAX, 1), commands.delete(b"x"), commands.delete(b"a")):
-        member.append(commands.encode([op], Stamp(3_000, 0, "n1", 0)), 1)
+        member.append(commands.encode([op], Stamp(ms=3_000, counter=0, node="n1", sequence=0)), term=1)
     member.commit().snapshot().close()
     disk.flip("n1/identity.json", 30)
+
     state = recover(disk, "n1")
     assert (keys_of(state), [write.node for write in state.pending]) == ("y", ["n1"])
 
@@ -457,7 +484,7 @@ def test_empty_directory_is_refused_because_its_disk_may_not_be_mounted(disk):
         recover(disk, "n1", "n2")
 
 
-@pytest.mark.parametrize("names", [["n1"], ["n1", "n2"]])
+@pytest.mark.parametrize("names", [["n1"], ["n1", "n2"]], ids=["one", "two"])
 def test_emptied_members_alone_are_refused(disk, names):
     for name in names:
         open_directory(disk, name, Bootstrap(name, MEMBERS, "token"), random.Random(name), segment_bytes=12 << 10)

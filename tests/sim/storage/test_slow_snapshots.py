@@ -174,6 +174,7 @@ def test_backup_fails_within_its_timeout_on_a_hung_disk(cluster, step):
     else:
         cluster.run(start_backup(cluster, name)).close()
         running(cluster, name)._snapshot_repair._offload = lambda _work: asyncio.sleep(60)
+
     with pytest.raises(DeadlineExceeded, match="no progress"):
         cluster.run(start_backup(cluster, name, ONE), timeout_s=1)
     assert running(cluster, name).backups._open == 0
@@ -183,7 +184,7 @@ def test_backup_fails_within_its_timeout_on_a_hung_disk(cluster, step):
 def test_backup_that_is_resumed_at_another_node_has_all_earlier_writes(cluster):
     leader, other, _ = leader_and_followers(cluster)
     cluster.run(start_backup(cluster, other)).close()
-    fill(cluster, 1)
+    fill(cluster, keys=1)
     written = running(cluster, leader).machine.applied_index
     cluster.disk_bytes_per_s[leader] = STATE_BYTES
 
@@ -212,7 +213,7 @@ def test_estimate_of_reclaimable_space_covers_the_log_and_a_snapshot_in_progress
     cluster.run(start_backup(cluster, name)).close()
     assert backups.reclaimable_bytes == 0
 
-    fill(cluster, 1)
+    fill(cluster, keys=1)
     slow_down(cluster, snapshot_s=1)
     request = start_backup(cluster, name)
     cluster.run_for(0.5)
@@ -247,12 +248,14 @@ def returning(cluster):
 def test_member_serves_while_it_receives_a_snapshot(cluster, returning, monkeypatch):
     monkeypatch.setattr(SnapshotStore, "check", mock.Mock(side_effect=AssertionError("it is read a second time")))
     node = running(cluster, returning)
+
     for _ in range(60):
         # The log is replaced on the event loop, and this disk needs 0.4 s for a new segment.
         cluster.run(cluster.call(returning, lambda node: node.get(b"key0", level=ONE, timeout_s=1)), timeout_s=0.6)
         cluster.run_for(0.05)
         if (receiver := node.engine._follower._incoming) is not None:
             assert receiver.received_bytes - receiver._incoming.offset <= 4 * VALUE_BYTES
+
     assert node.compaction.installed_total == 1
     assert cluster.converged()
 
@@ -263,6 +266,7 @@ def test_long_heartbeat_interval_does_not_throttle_a_transfer():
     with closing(SimCluster(NODES, settings=settings, segment_bytes=32 << 10)) as cluster:
         cluster.start_all()
         cluster.run_for(10)
+
         name = leader_and_followers(cluster)[1]
         miss_writes(cluster, name, KEYS)
         cluster.start(name)
@@ -310,8 +314,9 @@ def test_interrupted_transfer_leaves_nothing_and_is_repeated(cluster, returning,
     elif event == "damage":
         disk.flip_cached(incoming._path, 1_000)
     else:
-        fill(cluster, 1)
-        cluster.kill(leader := cluster.leader())
+        fill(cluster, keys=1)
+        leader = cluster.leader()
+        cluster.kill(leader)
         cluster.start(leader)
     cluster.disk_bytes_per_s.clear()
     cluster.run_for(3)

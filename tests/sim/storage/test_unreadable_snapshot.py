@@ -56,6 +56,7 @@ def write_while_snapshots_fail(cluster, fault):
         with pytest.raises(InternalError, match="cannot be read back"):
             take_backup(cluster)
         cluster.run_for(2.0)
+
     assert cluster.disks["n1"].list(f"{DATA_DIR}/snapshots") == files
     assert alarms(cluster, "n1") == {("snapshot_failed", "n1")}
 
