@@ -33,7 +33,8 @@ def test_key_that_is_read_at_a_follower_stays_on_all_members_for_few_entries(clu
     bound(cluster)
     follower = leader_and_followers(cluster)[1]
     node = running(cluster, follower)
-    reads, first_index = CacheReads(node, cluster.processes[follower].loop), node.machine.applied_index
+    reads = CacheReads(node, cluster.processes[follower].loop)
+    first_index = node.machine.applied_index
 
     async def read(_node):
         reads.reader()(KEYS[0], Level.QUORUM)
@@ -43,13 +44,14 @@ def test_key_that_is_read_at_a_follower_stays_on_all_members_for_few_entries(clu
         write(cluster, commands.put(key, b"v"))
         for _ in range(3):
             call(cluster, read, follower)
+
     assert (values(cluster, KEYS[0]), values(cluster, KEYS[1])) == ([b"v"] * 3, [None] * 3)
     assert node.machine.applied_index - first_index < 1.5 * len(KEYS)
 
 
 def test_idle_leader_classifies_and_evicts_keys_without_deadlines(cluster, monkeypatch):
     monkeypatch.setattr(eviction_policies, "_KEYS_SCANNED_AT_ONCE_MAX", 5)
-    write(cluster, commands.atomic_batch((), [steps.Put((key,), b"v", 0) for key in KEYS]))
+    write(cluster, commands.atomic_batch((), [steps.Put((key,), b"v", ttl_ms=0) for key in KEYS]))
     bound(cluster)
     cluster.run_for(1.0)
     assert [len(running(cluster, name).machine) for name in NODES] == [11] * 3

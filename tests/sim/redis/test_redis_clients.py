@@ -30,7 +30,9 @@ from kvstore.testing.cluster import silence_logs
 from tests.support.commands import SOURCES
 from tests.support.harness.plans import plan
 
-APPLY_BATCH, PUT_BACK, DELIVER = steps.apply_batch, steps._BatchExecutor._put_back, Connection.deliver
+APPLY_BATCH = steps.apply_batch
+PUT_BACK = steps._BatchExecutor._put_back
+DELIVER = Connection.deliver
 RESTARTS = (
     PlannedFault(2.0, 2.5, "stop", ("n1",)),
     PlannedFault(3.0, 3.5, "power", ("n2",)),
@@ -66,6 +68,7 @@ def test_a_seed_gives_one_trace_in_every_process(seeds):
         f"for plan in reversed({plans}):\n"
         "    print(run(plan).trace_hash)"
     )
+
     assert python(code, PYTHONHASHSEED="7").stdout.split()[::-1] == [result.trace_hash for result in results]
     assert [result.problem for result in results] == [None] * len(seeds)
     for counted in ("jobs", "departures", "messages", "replies_at_limits", "sentinel_replies"):

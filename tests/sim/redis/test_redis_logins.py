@@ -61,7 +61,8 @@ class LoginsWorkload(Workload):
     """The users carol, who loses her role, and dave, who keeps it."""
 
     def prepare(self) -> None:
-        self.redis.audit = self._audit = _AuditEntries()
+        self._audit = _AuditEntries()
+        self.redis.audit = self._audit
 
     async def finish(self, voters: Sequence[str]) -> None:
         self._voters = voters
@@ -102,7 +103,7 @@ class LoginsWorkload(Workload):
     async def _log_in(self, node: str, user: str) -> Connection:
         connection = await self.connect(node)
         command = self.rng.choice([("AUTH", user, _PASSWORD), ("HELLO", 3, "AUTH", user, _PASSWORD)])
-        await self._expect(connection, (command,), None)
+        await self._expect(connection, (command,), code=None)
         return connection
 
     async def _expect(self, connection: Connection, pipeline: Sequence[Command], code: str | None) -> None:
@@ -116,9 +117,11 @@ class LoginsWorkload(Workload):
         stranger = await self.connect(node)
         await self._expect(stranger, self.rng.choice(_ON_OWN_KEYS), "NOAUTH")
         await self._expect(stranger, [("AUTH", "carol", "a wrong password")], "WRONGPASS")
-        carol, audited = await self._log_in(node, "carol"), self._audit.refusals
+
+        carol = await self._log_in(node, "carol")
+        audited = self._audit.refusals
         for pipeline in self.rng.sample(_ON_OWN_KEYS, 3):
-            await self._expect(carol, pipeline, None)
+            await self._expect(carol, pipeline, code=None)
         for command in _FORBIDDEN:
             await self._expect(carol, [command], "NOPERM")
         if (count := self._audit.refusals - audited) != len(_FORBIDDEN):
@@ -126,17 +129,21 @@ class LoginsWorkload(Workload):
 
     async def _check_revocation(self, node: str) -> None:
         cluster = self.redis.cluster
-        carol, subscriber = await self._log_in(node, "carol"), await self._log_in(node, "carol")
-        await self._expect(subscriber, [("SUBSCRIBE", self.rng.choice((_OWN, b"__keyspace@0__:" + _OWN)))], None)
+        carol = await self._log_in(node, "carol")
+        subscriber = await self._log_in(node, "carol")
+        await self._expect(subscriber, [("SUBSCRIBE", self.rng.choice((_OWN, b"__keyspace@0__:" + _OWN)))], code=None)
+
         if node != cluster.leader() and len(self._voters) > 2:
             cluster.pause(node)
         await self._change((auth.USER_REVOKE, "carol", "app"))
         cluster.loop.call_later(self.rng.uniform(0.0, 0.02), cluster.resume, node)
+
         pipeline = self.rng.choice(_ON_OWN_KEYS)
         reply = (await carol.request(*pipeline))[-1]
         if not isinstance(reply[0] if reply and isinstance(reply, list) else reply, Failure):  # EXEC may hold the error
             raise Violation(f"a revoked role was honoured: {pipeline} gave {reply!r} at {node}")
-        await self._expect(await self._log_in(node, "dave"), [("SET", _OWN, "y"), ("PUBLISH", _OWN, "y")], None)
+
+        await self._expect(await self._log_in(node, "dave"), [("SET", _OWN, "y"), ("PUBLISH", _OWN, "y")], code=None)
         message: Reply = await subscriber.read(0.2)
         if not isinstance(message, Failure):
             raise Violation(f"a revoked role was honoured: a subscriber at {node} received {message}")

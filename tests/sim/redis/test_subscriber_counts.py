@@ -50,7 +50,8 @@ def counted(cluster, name, in_worker=True, refresh=False):
 
 
 def test_refreshed_counts_include_every_earlier_change(cluster):
-    rng, counts = random.Random(1), {}
+    rng = random.Random(1)
+    counts = {}
     for _ in range(40):
         process = rng.choice(PROCESSES)
         counts[process] = rng.randrange(3)
@@ -61,33 +62,44 @@ def test_refreshed_counts_include_every_earlier_change(cluster):
 @pytest.mark.parametrize("fault", long_after(1, ["pause", "isolate"]))
 def test_subscribers_of_a_silent_member_are_dropped_until_it_returns(cluster, fault):
     for name, count in zip(NODES, (1, 10, 100), strict=True):
-        subscribe(cluster, name, False, count)
+        subscribe(cluster, name, in_worker=False, count=count)
     cluster.run_for(DROPPED_WITHIN_S)
     assert counted(cluster, "n1") == 111
-    cluster.pause("n3") if fault == "pause" else isolate(cluster, "n3")
-    subscribe(cluster, "n2", False, 0)
+
+    if fault == "pause":
+        cluster.pause("n3")
+    else:
+        isolate(cluster, "n3")
+    subscribe(cluster, "n2", in_worker=False, count=0)
     cluster.run_for(DROPPED_WITHIN_S)
     assert counted(cluster, "n1") == 1
-    cluster.resume("n3") if fault == "pause" else heal(cluster)
+
+    if fault == "pause":
+        cluster.resume("n3")
+    else:
+        heal(cluster)
     cluster.run_for(2 * DROPPED_WITHIN_S)
     assert {counted(cluster, *process) for process in PROCESSES} == {101}
 
 
 def test_restarted_member_has_no_subscribers_and_learns_those_of_the_others(cluster):
-    subscribe(cluster, "n1", True, 1, [b"%d" % number for number in range(1_000)])
-    subscribe(cluster, "n3", False, 5)
+    subscribe(cluster, "n1", in_worker=True, count=1, channels=[b"%d" % number for number in range(1_000)])
+    subscribe(cluster, "n3", in_worker=False, count=5)
     assert counted(cluster, "n2", refresh=True) == 1_005
+
     cluster.kill("n3")
     cluster.run_for(0.5)
     assert counted(cluster, "n2") == 1_000
+
     cluster.start("n3")
     cluster.run_for(3.0)
     assert counted(cluster, "n3") == 1_000
 
 
 def test_subscribers_end_with_their_worker(cluster):
-    subscribe(cluster, "n1", True, 1)
-    subscribe(cluster, "n1", False, 10)
+    subscribe(cluster, "n1", in_worker=True, count=1)
+    subscribe(cluster, "n1", in_worker=False, count=10)
+
     cluster.workers["n1"].feed.link.close("the test ends it")
     cluster.run_for(2.0)
     assert {counted(cluster, *process) for process in PROCESSES} == {10}
@@ -97,6 +109,7 @@ def test_frozen_member_delays_only_the_first_refresh(cluster):
     cluster.pause("n3")
     counted(cluster, "n1", refresh=True)
     cluster.run_for(DROPPED_WITHIN_S)
+
     started_s = cluster.time.now
     counted(cluster, "n1", refresh=True)
     assert cluster.time.now - started_s < SUBSCRIBERS_REFRESH_S_MAX
@@ -105,17 +118,21 @@ def test_frozen_member_delays_only_the_first_refresh(cluster):
 def test_table_of_another_member_is_bounded(cluster, monkeypatch):
     monkeypatch.setattr("kvstore.node.gossip.subscriber_reports.SUBSCRIBERS_TABLE_BYTES_MAX", 1_000)
     channels = [b"%d" % number for number in range(1_000)]
-    subscribe(cluster, "n1", False, 1, channels)
+    subscribe(cluster, "n1", in_worker=False, count=1, channels=channels)
     assert counted(cluster, "n2", refresh=True) == SUBSCRIBERS_REPORT_ITEMS_MAX
-    subscribe(cluster, "n1", False, 0, channels)
+
+    subscribe(cluster, "n1", in_worker=False, count=0, channels=channels)
     assert counted(cluster, "n2", refresh=True) == 0
 
 
 def test_older_members_get_no_calls(cluster, monkeypatch):
-    methods, send = [], Calls.call
+    methods = []
+    send = Calls.call
     monkeypatch.setattr(Calls, "call", lambda *args, **options: methods.append(args[2].name) or send(*args, **options))
     monkeypatch.setattr(features, "SUBSCRIBER_COUNTS", features.LEVEL + 1)
-    subscribe(cluster, "n1", False, 1)
+
+    subscribe(cluster, "n1", in_worker=False, count=1)
     cluster.run_for(2.0)
+
     assert [counted(cluster, name, refresh=True) for name in NODES] == [1, 0, 0]
     assert not [method for method in methods if "subscribers" in method]
