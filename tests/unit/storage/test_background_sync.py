@@ -18,19 +18,23 @@ SEGMENT_BYTES = 8 << 10
 class ManualExecutor:
     """The test decides when the work runs, and when the journal learns that it has ended."""
 
-    work = done = None
+    work = None
+    done = None
 
     def start(self, work, done):
-        self.work, self.done = work, done
+        self.work = work
+        self.done = done
 
     def run(self):
-        work, self.work = self.work, None
+        work = self.work
+        self.work = None
         if work is not None:
             work()
 
     def finish(self):
         self.run()
-        done, self.done = self.done, None
+        done = self.done
+        self.done = None
         if done is not None:
             done(None)
 
@@ -39,7 +43,9 @@ class Scenario:
     """Random calls of one journal. `entries` has the latest entry of each index."""
 
     def __init__(self, seed):
-        self.rng, self.disk, self.vault = random.Random(seed), node_disk(), Vault(ring(1, 2))
+        self.rng = random.Random(seed)
+        self.disk = node_disk()
+        self.vault = Vault(ring(1, 2))
         self.entries = {}
         self.open()
 
@@ -51,8 +57,11 @@ class Scenario:
         return list(self.journal.log.entries_after(self.journal.log.first_index))
 
     def step(self):
-        rng, journal = self.rng, self.journal
-        last, draw = journal.last_index, rng.random()
+        rng = self.rng
+        journal = self.journal
+        last = journal.last_index
+        draw = rng.random()
+
         if draw < 0.35:
             if journal.has_room(900):
                 self.entries[last + 1] = (b"\0" + rng.randbytes(rng.choice([20, 899])), last + 1, journal.term)
@@ -65,10 +74,10 @@ class Scenario:
         elif draw < 0.83:
             journal.set_commit(rng.randint(journal.commit_index, last))
         elif draw < 0.9:
-            journal.set_term(journal.term + 1, None)
+            journal.set_term(journal.term + 1, voted_for=None)
             journal.truncate(rng.randint(journal.commit_index, last) + 1)
         elif draw < 0.94:
-            journal.compact(rng.randint(1, journal.commit_index), 0)
+            journal.compact(rng.randint(1, journal.commit_index), keep_bytes=0)
         elif draw < 0.96:
             self.vault.replace(ring(1, 2, active=rng.randrange(3)))
             journal.switch_to_active_key()
@@ -77,11 +86,13 @@ class Scenario:
         elif draw < 0.997:
             self.crash()
         else:
-            journal.reset(last + 5, journal.term, Configuration(0, ()))
+            journal.reset(last + 5, journal.term, Configuration(index=0, members=()))
 
     def crash(self):
-        before, self.disk = self.journal, self.disk.after_crash(self.rng.randrange)
+        before = self.journal
+        self.disk = self.disk.after_crash(self.rng.randrange)
         self.open()
+
         found = {entry[1]: entry for entry in self.read()}
         assert self.journal.term >= before.durable_term
         assert self.journal.commit_index >= before.durable_commit
@@ -90,7 +101,7 @@ class Scenario:
         self.entries = found
 
 
-@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 100), marks=pytest.mark.long)])
+@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 100), marks=pytest.mark.long)], ids=str)
 def test_log_reads_back_and_durable_entries_survive_a_crash(seeds):
     for seed in seeds:
         scenario = Scenario(seed)
@@ -102,10 +113,12 @@ def test_log_reads_back_and_durable_entries_survive_a_crash(seeds):
 
 
 def test_truncation_does_not_cancel_the_switch_to_a_new_key():
-    scenario = Scenario(0)
-    scenario.journal.append(b"\0", 2, 0)
+    scenario = Scenario(seed=0)
+    scenario.journal.append(b"\0", index=2, term=0)
+
     scenario.vault.replace(ring(2, 1))
     scenario.journal.switch_to_active_key()
     scenario.journal.truncate(2)
     scenario.journal.sync()
+
     assert scenario.journal.key_ids == [1, 2]

@@ -61,6 +61,7 @@ async def test_guard_accepts_a_compacted_segment_but_not_a_replaced_one(tmp_path
     monkeypatch.setattr(asyncio, "to_thread", after_next_event)
     errors = []
     await asyncio.wait_for(guard_journal(journal, errors.append), PATIENCE_S)
+
     (error,) = errors
     assert isinstance(error, CorruptData)
     assert "2.seg" in str(error)
@@ -71,13 +72,16 @@ async def test_guard_accepts_a_compacted_segment_but_not_a_replaced_one(tmp_path
 def btrfs(tmp_path):
     if os.geteuid() != 0 or shutil.which("mkfs.btrfs") is None:
         pytest.skip("needs root and mkfs.btrfs")
-    image, mount_point = tmp_path / "image", tmp_path / "mounted"
+
+    image = tmp_path / "image"
+    mount_point = tmp_path / "mounted"
     mount_point.mkdir()
     image.touch()
     os.truncate(image, 128 << 20)
     subprocess.run(["mkfs.btrfs", image], check=True, capture_output=True)
     if subprocess.run(["mount", "-o", "loop", image, mount_point], check=False).returncode:
         pytest.skip("needs btrfs and loop devices in the kernel")
+
     yield mount_point
     subprocess.run(["umount", "--lazy", mount_point], check=True)
     image.unlink()

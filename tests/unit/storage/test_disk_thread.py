@@ -27,6 +27,7 @@ async def test_work_that_hangs_is_done_later() -> None:
     with closing(DiskThread(asyncio.get_running_loop())) as disk:
         disk.start_and_wait(lambda: release.wait(PATIENCE_S), results.append, 0.001)
         assert results == []
+
         release.set()
         await eventually(lambda: results == [None])
 
@@ -65,9 +66,9 @@ async def test_slow_sync_counts_until_it_is_no_longer_recent() -> None:
                 disk.start_and_wait(lambda: clock.advance(seconds), lambda _error: None, PATIENCE_S)
             return disk.longest_recent_sync_s()
 
-        assert longest_after(1, 1.0) == 1.0
-        assert longest_after(LATEST_SYNCS_MAX - 1, 0.0) == 1.0
-        assert longest_after(1, 0.5) == 0.5
+        assert longest_after(count=1, seconds=1.0) == 1.0
+        assert longest_after(LATEST_SYNCS_MAX - 1, seconds=0.0) == 1.0
+        assert longest_after(count=1, seconds=0.5) == 0.5
 
         clock.advance(LATEST_SYNCS_S_MAX + 1)
         assert disk.longest_recent_sync_s() == 0.0

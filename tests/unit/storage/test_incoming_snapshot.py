@@ -13,7 +13,7 @@ DIRECTORY = "data/snapshots"
 
 def receive(store, end=None):
     leader_disk = node_disk()
-    info = save(SnapshotStore(leader_disk, DIRECTORY), 10, FRAMES)
+    info = save(SnapshotStore(leader_disk, DIRECTORY), index=10, frames=FRAMES)
     incoming = store.incoming(info.index, info.term, info.size)
     incoming.write(0, leader_disk.read(info.path)[:end])
     return incoming
@@ -45,7 +45,7 @@ def test_previous_snapshot_is_removed_while_it_is_open(monkeypatch):
     """Otherwise the event loop would wait until its blocks are freed."""
     disk = node_disk()
     store = SnapshotStore(disk, DIRECTORY)
-    previous = save(store, 5, FRAMES)
+    previous = save(store, index=5, frames=FRAMES)
     removals = []
     monkeypatch.setattr(disk, "remove", lambda path: removals.append((path, disk.open_files)))
     receive(store).commit()

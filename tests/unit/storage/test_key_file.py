@@ -1,5 +1,6 @@
 """Editing a key file: no existing key is lost, whichever step fails."""
 
+import errno
 import json
 import os
 import threading
@@ -45,6 +46,7 @@ def test_editing_preserves_mode_owner_and_links(keys: str, tmp_path: Path, monke
     given: list[tuple[int, int]] = []
     monkeypatch.setattr("kvstore.encryption.key_file.os.geteuid", lambda: 12345)
     monkeypatch.setattr("kvstore.encryption.key_file.os.fchown", lambda _file, *owner: given.append(owner))
+
     add_key(str(tmp_path / "link"))
     assert given == [(os.stat(keys).st_uid, os.stat(keys).st_gid)]
     assert os.stat(keys).st_mode & 0o777 == 0o400
@@ -65,11 +67,12 @@ def test_failure_at_any_step_loses_no_key_and_retry_succeeds(
     step: str, interrupted: bool, keys: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = KeySource(keys).load().keys
-    real, failing = getattr(os, step), True
+    real = getattr(os, step)
+    failing = True
 
     def fail_once(*arguments: object, **options: object) -> object:
         if failing and (step != "open" or str(arguments[0]).endswith(".partial")):
-            raise KeyboardInterrupt if interrupted else OSError(28, "No space left on device")
+            raise KeyboardInterrupt if interrupted else OSError(errno.ENOSPC, "No space left on device")
         return real(*arguments, **options)
 
     monkeypatch.setattr(os, step, fail_once)
@@ -79,6 +82,7 @@ def test_failure_at_any_step_loses_no_key_and_retry_succeeds(
     with pytest.raises(KeyboardInterrupt if interrupted else BadKeys):
         move_key(keys, 1, keys + "-old")
     assert KeySource(keys).load().keys == before
+
     failing = False
     for leftover in (".new", ".0123abcd.partial"):
         Path(keys + leftover).write_text("half of")  # left by a killed process
@@ -91,15 +95,19 @@ def test_key_is_removed_only_after_it_reaches_the_other_file(keys: str, monkeypa
     old = keys + "-old"
     change = key_file._change
     monkeypatch.setattr(key_file, "_change", lambda path, how: None if path == keys else change(path, how))
+
     move_key(keys, 1, old)  # as if interrupted halfway: the key is in both files
     assert set(KeySource(keys).load().keys) == {1, 2}
+
     monkeypatch.undo()
     for _ in range(2):
         assert set(move_key(keys, 1, old).keys) == {2}
         assert KeySource(old).load().keys == {1: key(1)}
+
     for number, to in ((2, old), (9, old), (1, keys)):
         with pytest.raises(BadKeys):
             move_key(keys, number, to)
+
     Path(old).write_text(f"2 {line(5).split()[1]}\n")
     add_key(keys, 3)
     with pytest.raises(BadKeys, match="another key 2"):
@@ -113,6 +121,7 @@ def test_concurrent_additions_lose_no_key(keys: str) -> None:
         thread.start()
     for thread in threads:
         thread.join()
+
     assert set(KeySource(keys).load().keys) == {1, 2, *range(10, 18)}
 
 
@@ -129,6 +138,7 @@ def test_commands_print_key_numbers_but_never_keys(keys: str, capfd: pytest.Capt
     assert run(["keyring", "add", keys, "--number", "3", "-o", "json"]) == 0
     assert run(["keyring", "move", keys, "1", keys + "-old", "-o", "json"]) == 0
     assert run(["keyring", "move", keys, "3", keys + "-old"]) == 7
+
     captured = capfd.readouterr()
     assert [json.loads(each) for each in captured.out.splitlines()] == [
         {"file": keys, "active": 3, "others": [2, 1]},

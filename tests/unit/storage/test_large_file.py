@@ -24,7 +24,11 @@ def new_writer(disk, **options):
     return LargeFileWriter(disk, PATH, file, **options)
 
 
-@pytest.mark.parametrize(("syncs_in_steps", "expected_sizes"), [(True, [0, 0, 4, 4, 8, 8]), (False, [0] * 6)])
+@pytest.mark.parametrize(
+    ("syncs_in_steps", "expected_sizes"),
+    [(True, [0, 0, 4, 4, 8, 8]), (False, [0] * 6)],
+    ids=["in steps", "only at the end"],
+)
 def test_full_step_is_synced_before_the_next_append(disk, syncs_in_steps, expected_sizes):
     writer = new_writer(disk, syncs_in_steps=syncs_in_steps)
     for expected_size in expected_sizes:

@@ -29,7 +29,7 @@ def fill_until_used(disk, name, keys=NO_KEYS):
     disk.fill()
     opened.journal.set_term(2, "n2")
     while disk.exists(f"data/journal/{name}"):
-        opened.journal.append(bytes(10_000), opened.journal.last_index + 1, 1)
+        opened.journal.append(bytes(10_000), opened.journal.last_index + 1, term=1)
         opened.journal.sync(reserve=True)
     return opened
 
@@ -53,9 +53,9 @@ def assert_starts_from_snapshot(disk, keys):
     journal = start(disk, keys).journal
     assert (journal.last_index, journal.term, journal.voted_for) == (SNAPSHOT_INDEX, 2, "n2")
 
-    journal.compact(SNAPSHOT_INDEX, 0)  # removes the segments that a crash has brought back
+    journal.compact(SNAPSHOT_INDEX, keep_bytes=0)  # removes the segments that a crash has brought back
     for index in range(SNAPSHOT_INDEX + 1, SNAPSHOT_INDEX + 4):
-        journal.append(bytes(3_000), index, 2)
+        journal.append(bytes(3_000), index, term=2)
         journal.sync()
     assert not salvage_log(disk, "data/journal", keys, must_exist=True).damage
     assert start(disk.after_crash(LOST), keys).journal.last_index == SNAPSHOT_INDEX + 3
@@ -89,7 +89,7 @@ def test_power_may_fail_at_any_point_of_that_start(keys):
 
 def test_reset_needs_no_free_space_while_there_is_a_reserve():
     opened = fill_until_used(SimDisk(), "spare")
-    opened.journal.reset(SNAPSHOT_INDEX, 2, opened.initial)
+    opened.journal.reset(SNAPSHOT_INDEX, term=2, configuration=opened.initial)
     assert opened.journal.has_room()
 
 
@@ -97,8 +97,9 @@ def test_reset_without_any_room_changes_nothing():
     disk = SimDisk()
     opened = fill_until_used(disk, "reserve")
     before = disk.list("data/journal"), disk.open_files, opened.journal.last_index
+
     with pytest.raises(StorageFull):
-        opened.journal.reset(SNAPSHOT_INDEX, 2, opened.initial)
+        opened.journal.reset(SNAPSHOT_INDEX, term=2, configuration=opened.initial)
     assert (disk.list("data/journal"), disk.open_files, opened.journal.last_index) == before
 
 
