@@ -40,10 +40,12 @@ class FakeNode:
         results = [
             NoQuorum("no")
             if op.key == b"refused"
-            else OpResult(NOT_FOUND if isinstance(op, Delete) else APPLIED, index, 1)
+            else OpResult(NOT_FOUND if isinstance(op, Delete) else APPLIED, index, version=1)
             for index, op in enumerate(ops)
         ]
-        pending.on_result([OpResult(APPLIED, 7, 7), *results], 1, Acks(1, 2, 2))
+        pending.on_result(
+            [OpResult(APPLIED, revision=7, version=7), *results], 1, Acks(at_index=1, required=2, acked=2)
+        )
 
 
 def new_batcher() -> tuple[FakeNode, Batcher]:
@@ -60,7 +62,7 @@ async def test_each_write_gets_its_own_result() -> None:
     _, batcher = new_batcher()
     ops = [*puts(b"a", b"refused", b"c"), commands.delete(b"absent")]
     first, refused, third, absent = await batcher.write(Level.QUORUM, ops)
-    assert [first, third] == [OpResult(APPLIED, 0, 1), OpResult(APPLIED, 2, 1)]
+    assert [first, third] == [OpResult(APPLIED, revision=0, version=1), OpResult(APPLIED, revision=2, version=1)]
     assert isinstance(refused, NoQuorum)
     assert isinstance(absent, NotFound)
 
@@ -71,8 +73,9 @@ async def test_callbacks_never_run_synchronously() -> None:
     batcher.when_fresh(Level.ONE, results.append)
     batcher.submit(Level.ONE, puts(b"a"), results.append)
     assert results == []
+
     await asyncio.sleep(0)
-    assert results == [None, [OpResult(APPLIED, 0, 1)]]
+    assert results == [None, [OpResult(APPLIED, revision=0, version=1)]]
 
 
 async def test_internal_error_gives_unknown_outcome_only_for_writes() -> None:
@@ -82,6 +85,7 @@ async def test_internal_error_gives_unknown_outcome_only_for_writes() -> None:
         (result,) = await batcher.write(Level.QUORUM, puts(b"a"))
         assert isinstance(result, KvError)
         assert result.outcome == "unknown"
+
         with pytest.raises(KvError) as raised:
             await batcher.wait_until_fresh(Level.QUORUM)
         assert raised.value.outcome is None

@@ -10,60 +10,63 @@ from kvstore.redis.wire.error_replies import CommandError
 
 
 async def test_waiters_acquire_in_fifo_order() -> None:
-    queue, order = KeyLocks(asyncio.get_running_loop()), []
+    locks = KeyLocks(asyncio.get_running_loop())
+    order = []
 
     async def change(name: str, *keys: bytes) -> None:
-        async with queue.hold(keys):
+        async with locks.hold(keys):
             order.append(name)
             await asyncio.sleep(0)
 
     await asyncio.gather(change("a", b"1", b"2"), change("b", b"2"), change("c", b"2", b"1"), change("d", b"3"))
     assert order[0] == "a"
     assert order.index("b") < order.index("c")
-    assert len(queue) == 0
+    assert len(locks) == 0
 
 
 async def test_overlapping_keys_in_any_order_do_not_deadlock() -> None:
-    queue, count = KeyLocks(asyncio.get_running_loop()), 0
+    locks = KeyLocks(asyncio.get_running_loop())
+    count = 0
 
     async def change(number: int) -> None:
         nonlocal count
         keys = [b"%d" % (number * step % 5) for step in (3, 1, 2)]
-        async with queue.hold(keys):
+        async with locks.hold(keys):
             await asyncio.sleep(0)
             count += 1
 
     await asyncio.gather(*(change(number) for number in range(100)))
     assert count == 100
-    assert len(queue) == 0
+    assert len(locks) == 0
 
 
 async def test_timed_out_waiter_gets_a_contended_error_and_holds_no_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 0.05)
-    queue = KeyLocks(asyncio.get_running_loop())
-    async with queue.hold([b"b"]):
+    locks = KeyLocks(asyncio.get_running_loop())
+
+    async with locks.hold([b"b"]):
         with pytest.raises(CommandError) as raised:
-            async with queue.hold([b"a", b"b"]):
-                pytest.fail("it was not his turn")
+            async with locks.hold([b"a", b"b"]):
+                pytest.fail("it has got a lock that is held")
         assert raised.value.reply.startswith(b"CONTENDED ")
-        async with queue.hold([b"a"]):
+        async with locks.hold([b"a"]):
             pass
-    assert len(queue) == 0
+    assert len(locks) == 0
 
 
 async def test_cancelled_waiter_passes_the_lock_on() -> None:
-    queue = KeyLocks(asyncio.get_running_loop())
+    locks = KeyLocks(asyncio.get_running_loop())
     entered: list[int] = []
 
     async def change(number: int) -> None:
-        async with queue.hold([b"k"]):
+        async with locks.hold([b"k"]):
             entered.append(number)
 
-    async with queue.hold([b"k"]):
+    async with locks.hold([b"k"]):
         tasks = [asyncio.create_task(change(number)) for number in range(3)]
         await asyncio.sleep(0)
         tasks[0].cancel()
     tasks[1].cancel()  # at the moment when it is granted the lock
     await asyncio.gather(*tasks, return_exceptions=True)
     assert entered == [2]
-    assert len(queue) == 0
+    assert len(locks) == 0

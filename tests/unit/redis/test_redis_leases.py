@@ -14,7 +14,9 @@ class FakeBatcher:
     """Grants leases 1, 2, 3 up to `grants_max`, and records which are revoked."""
 
     def __init__(self, grants_max=100):
-        self.granted, self.grants_max, self.revoked = 0, grants_max, []
+        self.granted = 0
+        self.grants_max = grants_max
+        self.revoked = []
 
     def with_auth_revision(self, level, op):
         return op
@@ -32,12 +34,13 @@ class FakeBatcher:
             return NoLeader("no leader", outcome="unknown")
         else:
             self.granted += 1
-        return OpResult(0, self.granted, 0)
+        return OpResult(status=0, revision=self.granted, version=0)
 
 
 async def test_previous_lease_is_revoked_unless_it_has_a_key():
     batcher = FakeBatcher()
     leases = KeyLeases(asyncio.get_running_loop(), batcher, has_keys=lambda lease: lease == 2)
+
     for _ in range(4):
         leases.attached(await leases.grant({b"k": 5_000}))
     await asyncio.sleep(0)

@@ -64,6 +64,7 @@ def test_every_error_has_a_documented_prefix() -> None:
     assert set(error_replies.PREFIXES.values()) | {error_replies.UNKNOWN_OUTCOME, error_replies.LEVEL_NOT_MET} <= set(
         error_replies.MEANINGS
     )
+
     for cls in leaves:
         reply = error_replies.error_reply(cls("why\r\n-it is so", outcome="not_applied", missing=("n2", "n3")))
         assert reply.split(b" ")[0].decode() in error_replies.MEANINGS
@@ -83,5 +84,6 @@ def test_documented_limits_match_the_code() -> None:
         f"After {limits.REDIS_COMMAND_S_MAX:g} s more",
     ):
         assert text in page, text
+
     changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
     assert f"rounded up to {limits.LEASE_TTL_MS_MIN:,} ms" in changelog

@@ -29,6 +29,7 @@ from tests.support.examples import examples
         (Push([b"x"]), b"*1\r\n$1\r\nx\r\n", b">1\r\n$1\r\nx\r\n"),
         ((Simple(b"a"), b""), b"*2\r\n+a\r\n$0\r\n\r\n", b"*2\r\n+a\r\n$0\r\n\r\n"),
     ],
+    ids=["bytes", "text", "integer", "nil", "nil array", "simple", "error", "empty", "nested", "map", "push", "tuple"],
 )
 def test_replies_are_encoded_in_resp2_and_resp3(reply: object, resp2: bytes, resp3: bytes) -> None:
     assert encode(reply, RESP2) == resp2
@@ -77,6 +78,7 @@ def test_hiredis_decodes_encoded_replies(reply: object) -> None:
         (b"*.[", [], [b"x."]),
         (b"user:*:name", [b"user:1:name"], [b"user:name", b"user:1:names"]),
     ],
+    ids=repr,
 )
 def test_glob_patterns_match_as_in_redis(pattern: bytes, matches: list[bytes], others: list[bytes]) -> None:
     glob = Glob(pattern)

@@ -65,12 +65,14 @@ def test_damaged_command_parses_the_same_whole_and_bytewise(
     data = encode_command(command)
     offset %= len(data)
     data = data[:offset] + inserted + data[offset + removed :]
+
     pieces = Requests(always_has_room)
     found: list[requests.Item] = []
     for byte in data:
         found += pieces.take(bytes((byte,)))
         if found and isinstance(found[-1], ProtocolError):
             break
+
     assert replies_of(Requests(always_has_room).take(data) if data else []) == replies_of(found)
 
 
@@ -89,6 +91,7 @@ def test_damaged_command_parses_the_same_whole_and_bytewise(
         (b"'a\\'", None),
         (b'a"', None),
     ],
+    ids=repr,
 )
 def test_inline_arguments_and_quotes_are_parsed_as_in_redis(line: bytes, words: list[bytes] | None) -> None:
     (found,) = Requests(always_has_room).take(line + b"\r\n")
@@ -184,9 +187,11 @@ def test_oversized_command_is_refused_and_skipped() -> None:
     large = b"x" * (limits.VALUE_BYTES_MAX + 1)
     found = []
     data = encode_command([b"SET", b"k", large, b"rest"]) + encode_command([b"PING"])
+
     for start in range(0, len(data), 100_000):
         found += reader.take(data[start : start + 100_000])
         assert reader.waiting <= 200_000
+
     assert isinstance(found[0], Refused)
     assert found[1:] == [[b"PING"]]
 
@@ -210,10 +215,13 @@ def test_many_commands_in_random_chunks_are_all_parsed() -> None:
     reader = Requests(always_has_room)
     commands = [[b"SET", b"key", b"x" * 1_000] for _ in range(200)]
     data = b"".join(map(encode_command, commands))
+
     rng = random.Random(7)
-    found, at = [], 0
+    found = []
+    at = 0
     while at < len(data):
         step = rng.randrange(1, 3_000)
         found += reader.take(data[at : at + step])
         at += step
+
     assert found == commands
