@@ -1,5 +1,4 @@
-"""docs/reference/limits.md has the bounds of both client protocols and of the peer port, as `kvstore/limits.py` sets
-them."""
+"""docs/reference/limits.md matches `kvstore/limits.py`, for both client protocols and the peer port."""
 
 import re
 
@@ -81,7 +80,8 @@ def test_memory_budget_matches_the_page() -> None:
 
 def test_peer_port_limits_match_the_page() -> None:
     text = re.sub(r"\s+", " ", PAGE)
-    frame, decompressed = mib(limits.FRAME_BYTES_MAX), mib(limits.DECOMPRESSED_BYTES_MAX)
+    frame = mib(limits.FRAME_BYTES_MAX)
+    decompressed = mib(limits.DECOMPRESSED_BYTES_MAX)
     assert f"a frame has at most {frame}, {decompressed} decompressed" in text
     assert (
         f"{limits.HANDSHAKES_PENDING_MAX} unidentified connections at a time, for {limits.HANDSHAKE_S_MAX:g} s "

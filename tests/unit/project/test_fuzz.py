@@ -1,6 +1,4 @@
-"""Tests of the fuzzer itself: its input is deterministic, no peer message can change the state, and key markers stay
-intact.
-"""
+"""The fuzzer itself: its input is deterministic, no peer message can change the state, and key markers stay intact."""
 
 import random
 
@@ -29,16 +27,29 @@ from tests.fuzz.frames import (
 from tests.fuzz.load import Ledger
 from tests.fuzz.mutations import damaged
 
-TARGET = TargetInfo("n1", "c" * 32, {"n1": "a", "n2": "b", "n3": "c"}, 5, "stranger-1", "127.0.0.1:1")
+TARGET = TargetInfo(
+    "n1", "c" * 32, {"n1": "a", "n2": "b", "n3": "c"}, min_term=5, stranger="stranger-1", address="127.0.0.1:1"
+)
 RECORDED_MESSAGES = (
-    m.Append(7, 3, 9, 6, 8, False, False, [(7, b"x" * 900)], 1, 2),
-    m.AppendReply(7, 3, True, 9, 6, 8, 8),
-    m.VoteRequest(7, 9, 6, True, False),
-    m.VoteReply(7, True, False),
-    m.SnapshotChunk(7, 1, 9, 6, 0, 10, b"0123456789"),
-    m.TimeoutNow(7),
-    m.Call(1, "write", [b"k", b"v"]),
-    m.Return(1, [1], None),
+    m.Append(
+        term=7,
+        seq=3,
+        prev_index=9,
+        prev_term=6,
+        commit_index=8,
+        sync_commit=False,
+        reserve=False,
+        entries=[(7, b"x" * 900)],
+        echo=1,
+        majority_age_us=2,
+    ),
+    m.AppendReply(term=7, seq=3, success=True, index=9, hint_term=6, applied=8, commit_durable=8),
+    m.VoteRequest(term=7, last_index=9, last_term=6, pre=True, transfer=False),
+    m.VoteReply(term=7, granted=True, pre=False),
+    m.SnapshotChunk(term=7, seq=1, index=9, index_term=6, offset=0, size=10, data=b"0123456789"),
+    m.TimeoutNow(term=7),
+    m.Call(id=1, method="write", body=[b"k", b"v"]),
+    m.Return(id=1, body=[1], error=None),
 )
 
 
@@ -77,13 +88,12 @@ def test_conversation_ending_is_predicted() -> None:
     assert predict_outcome(valid, TARGET) == (CLOSED, [])
     assert predict_outcome(valid[:-1], TARGET)[0] == TRUNCATED
     assert predict_outcome(b"GET / HTTP/1.1\r\n\r\n", TARGET)[0] == BAD
-    assert (
-        predict_outcome(framing.encode_greeting(hello(TARGET, random.Random(1), cluster_id="d")), TARGET)[0] == REFUSED
-    )
-    assert (
-        predict_outcome(framing.encode_greeting(hello(TARGET, random.Random(1), name="n1", identity="a")), TARGET)[0]
-        == REFUSED
-    )
+
+    of_another_cluster = framing.encode_greeting(hello(TARGET, random.Random(1), cluster_id="d"))
+    assert predict_outcome(of_another_cluster, TARGET)[0] == REFUSED
+    of_the_target_itself = framing.encode_greeting(hello(TARGET, random.Random(1), name="n1", identity="a"))
+    assert predict_outcome(of_the_target_itself, TARGET)[0] == REFUSED
+
     message = framing.encode_message(RECORDED_MESSAGES[0])
     assert predict_outcome(valid + message, TARGET) == (CLOSED, [RECORDED_MESSAGES[0]])
     flipped = message[:-1] + bytes((message[-1] ^ 1,))
@@ -111,8 +121,10 @@ def test_forbidden_responses_are_detected() -> None:
     assert requests.check_http_response(b"HTTP/1.1 400 Bad Request\r\n\r\n") is None
     assert requests.check_http_response(b"HTTP/1.1 503 Service Unavailable\r\n\r\n") is None
     assert requests.check_http_response(b"+OK\r\n")
+
     assert requests.check_redis_reply(b"+OK\r\n-ERR no\r\n") is None
     assert requests.check_redis_reply(b"HTTP/1.1 400 Bad Request\r\n")
+
     preface = frames.settings({})
     assert http2.check_response(preface + frames.rst_stream(1, frames.REFUSED_STREAM) + frames.goaway(1, 0)[:5]) is None
     assert http2.check_response(preface + frames.rst_stream(1, frames.INTERNAL_ERROR))
@@ -128,16 +140,19 @@ def test_ledger_finds_unrequested_and_lost_writes() -> None:
     ledger = Ledger()
     ledger.requested |= {b"1", b"2"}
     ledger.record_ack(b"1", "quorum")
-    ledger.record_event(put(b"load/a", b"1", 1))
+    ledger.record_event(put(b"load/a", b"1", revision=1))
     assert (ledger.unrequested_count, ledger.lost()) == (0, set())
-    ledger.record_event(put(b"load/a", b"1", 2))  # twice
-    ledger.record_event(put(b"load/a", b"?", 3))  # never asked for
-    ledger.record_event(put(b"other", b"1", 4))  # a key that may not change now
+
+    ledger.record_event(put(b"load/a", b"1", revision=2))  # twice
+    ledger.record_event(put(b"load/a", b"?", revision=3))  # never asked for
+    ledger.record_event(put(b"other", b"1", revision=4))  # a key that may not change now
     ledger.record_event(WatchEvent("delete", b"load/a", 5, None, None))
     assert ledger.unrequested_count == 4
+
     ledger.allowed = lambda key: key == b"other"
-    ledger.record_event(put(b"other", b"1", 6))
+    ledger.record_event(put(b"other", b"1", revision=6))
     assert ledger.unrequested_count == 4
+
     ledger.record_ack(b"2", "all")
     assert ledger.lost() == {b"2"}
 
@@ -162,6 +177,7 @@ def test_campaign_passes_only_if_every_check_passes() -> None:
         "counter_increases": {"peer": {"kv_peer_bad_frames_total": 3}},
     }
     assert failures(valid) == []
+
     for bad in (
         {"problem": "n1 has ended"},
         {"protocols": {"peer": {**progress, "anomaly_count": 1}}},

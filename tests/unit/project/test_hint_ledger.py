@@ -25,15 +25,19 @@ class FakeReceiptClient:
 
 
 def level_one_result(receipt: str) -> WriteResult:
-    return WriteResult(KEY, None, None, Level.ONE, 1, 1, "pending", receipt)
+    return WriteResult(
+        KEY, revision=None, version=None, level=Level.ONE, required=1, acked=1, outcome="pending", receipt=receipt
+    )
 
 
 def quorum_result(revision: int) -> WriteResult:
-    return WriteResult(KEY, revision, 1, Level.QUORUM, 2, 2, "committed", None)
+    return WriteResult(
+        KEY, revision, version=1, level=Level.QUORUM, required=2, acked=2, outcome="committed", receipt=None
+    )
 
 
 def record(value: bytes, revision: int, version: int) -> Record:
-    return Record(value, 1, revision, version, 0, ZERO_STAMP)
+    return Record(value, create_revision=1, mod_revision=revision, version=version, lease=0, stamp=ZERO_STAMP)
 
 
 LedgerFiller = Callable[[HintLedger], None]
@@ -57,12 +61,21 @@ async def test_correct_history_has_no_violations() -> None:
         record_two_writes, {"a": ("committed", 4, None), "b": ("committed", 7, None)}
     )
     assert problems == []
-    assert ledger.check_record(KEY, record(b"2", 7, 2), "n1") is None
+    assert ledger.check_record(KEY, record(b"2", revision=7, version=2), "n1") is None
     assert not any(write.superseded for write in ledger.level_one_writes())
 
 
 @pytest.mark.parametrize(
-    "stored", [None, record(b"1", 4, 1), record(b"2", 7, 3), record(b"2", 7, 1), record(b"2", 8, 2), record(b"x", 7, 2)]
+    "stored",
+    [
+        None,
+        record(b"1", revision=4, version=1),
+        record(b"2", revision=7, version=3),
+        record(b"2", revision=7, version=1),
+        record(b"2", revision=8, version=2),
+        record(b"x", revision=7, version=2),
+    ],
+    ids=["key lost", "last write lost", "doubled", "first write lost", "other revision", "other value"],
 )
 async def test_a_lost_doubled_or_altered_write_is_found(stored: Record | None) -> None:
     ledger, _ = await settled_ledger(record_two_writes, {"a": ("committed", 4, None), "b": ("committed", 7, None)})
@@ -78,9 +91,10 @@ async def test_deleted_key_must_stay_absent_and_restart_its_version() -> None:
     assert problems == []
     assert [write.superseded for write in ledger.level_one_writes()] == [False, True]
     assert ledger.check_record(KEY, None, "n1") is None
-    assert ledger.check_record(KEY, record(b"2", 10, 1), "n1") is not None
+    assert ledger.check_record(KEY, record(b"2", revision=10, version=1), "n1") is not None
+
     ledger.record(b"3", quorum_result(11))
-    assert ledger.check_record(KEY, record(b"3", 11, 1), "n1") is None
+    assert ledger.check_record(KEY, record(b"3", revision=11, version=1), "n1") is None
 
 
 @pytest.mark.parametrize(
@@ -93,6 +107,7 @@ async def test_deleted_key_must_stay_absent_and_restart_its_version() -> None:
         {"a": ("superseded", None, "conflict"), "b": ("committed", 4, None)},
         {"a": ("pending", None, None), "b": ("committed", 4, None)},
     ],
+    ids=["superseded by nothing", "out of order", "same revision", "lost", "conflict", "still pending"],
 )
 async def test_inconsistent_receipt_is_found(
     receipts: Mapping[str, tuple[str, int | None, str | None]],

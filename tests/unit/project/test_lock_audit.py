@@ -35,7 +35,9 @@ VULNERABLE_PACKAGE = {
         {"aliases": [], "id": "PYSEC-0", "fixed_in": [], "summary": "no fault after all", "withdrawn": "2023-01-01"},
     ],
 }
-A, B, C = Pin("a", "1"), Pin("b", "2"), Pin("c", "3")
+A = Pin("a", "1")
+B = Pin("b", "2")
+C = Pin("c", "3")
 
 
 def fake_index(releases: dict[Pin, Any]) -> Any:
@@ -79,7 +81,7 @@ def test_advisory_takes_precedence_over_skipped_packages() -> None:
     assert result.lines()[0].startswith("a 1: PYSEC-2018-28")
 
 
-@pytest.mark.parametrize("document", [[], {}, {"vulnerabilities": None}, "text"])
+@pytest.mark.parametrize("document", [[], {}, {"vulnerabilities": None}, "text"], ids=["list", "empty", "null", "text"])
 def test_unexpected_response_does_not_count_as_audited(document: Any) -> None:
     result = audit([A], lambda _pin: document)
     assert (result.audited, result.exit_code) == ([], INCOMPLETE)

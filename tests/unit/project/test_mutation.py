@@ -33,11 +33,13 @@ def module(tmp_path):
 @pytest.mark.parametrize(
     ("change", "result"),
     [("-> False and len(items) < limit", []), ("-> len(items) <= limit", ["a", "b"]), ("append(item) -> removed", [])],
+    ids=["condition", "comparison", "statement"],
 )
 def test_planted_bug_reaches_existing_and_new_closures(module, change, result):
     bounded = runpy.run_path(str(module))["bounded"]
     existing = bounded(1)
     assert existing(existing([], "a"), "b") == ["a"]
+
     (mutant,) = [each for each in mutants_of(module) if str(each).endswith(change)]
     plant(mutant, [bounded, existing])
     assert [add(add([], "a"), "b") for add in (existing, bounded(1))] == [result, result]
@@ -47,6 +49,7 @@ def test_dropped_keyword_argument_leaves_the_others_in_place(module):
     module.write_text("def bounds(end):\n    return lambda: dict(start='a', end=end, level='all')", encoding="utf-8")
     bounds = runpy.run_path(str(module))["bounds"]
     existing = bounds("b")
+
     (mutant,) = [each for each in mutants_of(module) if str(each).endswith("end=end -> removed")]
     plant(mutant, [bounds, existing])
     assert existing() == bounds("b")() == {"start": "a", "level": "all"}

@@ -103,6 +103,7 @@ def test_no_file_contains_a_machine_specific_path():
     machine_paths = re.compile(
         "|".join((r"/ho" + r"me/\w", r"/ro" + r"ot/\w", r"/Use" + r"rs/\w", "/wo" + r"rk/\w", "/opt/" + "py"))
     )
+
     named = []
     for path in _project_files():
         try:
@@ -131,6 +132,7 @@ def test_dependency_is_imported_only_where_documented():
         for name, allowed in re.findall(r"^\| `([a-z0-9-]+)` \| [^|]+ \| ([^|]+) \|$", page, re.MULTILINE)
     }
     assert "aiohttp" in known
+
     misplaced = [
         f"{path.relative_to(ROOT)} imports {module}"
         for package in PACKAGES
@@ -152,27 +154,25 @@ def test_files_named_on_the_dependencies_page_exist():
 def test_lock_files_pin_every_dependency_with_hashes_and_no_urls(project, lock):
     text = (ROOT / lock).read_text(encoding="utf-8")
     pinned = {_distribution(line) for line in text.splitlines() if re.match(r"[a-z0-9][\w.-]*==", line)}
-    required = (
-        set(_declared(project))
-        if lock == "requirements-dev.lock"
-        else {
-            _distribution(each)
-            for each in [*project["build-system"]["requires"], *project["project"]["dependencies"], "editables"]
-        }
-    )
+    if lock == "requirements-dev.lock":
+        required = set(_declared(project))
+    else:
+        requirements = [*project["build-system"]["requires"], *project["project"]["dependencies"], "editables"]
+        required = set(map(_distribution, requirements))
+
     assert required - pinned == set()
     assert re.findall(r"(?m)^[a-z0-9][\w.-]*==\S+(?! \\\n    --hash=sha256:)$", text) == []
     assert re.findall(r"://|--(?:index|extra-index|find-links|trusted)", text) == []
 
 
 def test_lock_files_pin_the_same_versions():
-    pins = [
+    runtime, image, dev = [
         dict(re.findall(r"(?m)^([a-z0-9][\w.-]*)==(\S+)", (ROOT / lock).read_text(encoding="utf-8")))
         for lock in ("requirements.lock", "requirements-image.lock", "requirements-dev.lock")
     ]
-    assert pins[0].items() <= pins[1].items() <= pins[2].items()
-    assert "cryptography" in pins[0]
-    assert "pyjwt" in pins[1]
+    assert runtime.items() <= image.items() <= dev.items()
+    assert "cryptography" in runtime
+    assert "pyjwt" in image
 
 
 def test_only_the_adapter_imports_the_consensus_library():
@@ -184,6 +184,7 @@ def test_only_the_adapter_imports_the_consensus_library():
     ]
     # The other user runs the unmodified engine, without the adapter, so that the harness can show its faults.
     assert users == ["kvstore/raft/core.py", "jepsen-like/kvjepsen/programs/stock_server.py"]
+
     stock = (ROOT / users[1]).read_text(encoding="utf-8")
     assert set(re.findall(r"(?m)^\s*(?:from|import) kvstore(?:\.| import )(\w+)", stock)) == {
         "client",

@@ -47,6 +47,7 @@ def incompatibilities(before: Table, now: Table) -> list[str]:
         found += [
             f"{name}: is {word!r} now" for word in sorted(now[name] - words) if word.startswith(RESTRICTING_WORDS)
         ]
+
     for name in sorted(now.keys() - before.keys()):
         if "required" in now[name] and _parent_of(name, now) in before:
             found.append(f"{name}: is new and required, so that what was sent before is refused")
@@ -61,7 +62,8 @@ def _parent_of(name: str, table: Table) -> str:
 
 def signature_breaks(before: str, now: str) -> list[str]:
     """The calls that the parameters `before` accept and `now` do not; both are written as in a `def`."""
-    old, new = _parameters(before), _parameters(now)
+    old = _parameters(before)
+    new = _parameters(now)
     found = []
     for index, (name, optional) in enumerate(_positional(old)):
         positional_only = index < len(old.posonlyargs)
@@ -73,17 +75,20 @@ def signature_breaks(before: str, now: str) -> list[str]:
             found.append(f"parameter {name!r} is no longer number {index + 1}, or has another name")
         elif optional and not new_positional[index][1]:
             found.append(f"parameter {name!r} has no default any more")
+
     by_name = _by_name(new)
     for name, optional in _by_name(old).items():
         if name not in by_name:
             found.append(f"parameter {name!r} is gone")
         elif optional and not by_name[name]:
             found.append(f"parameter {name!r} has no default any more")
+
     known = {name for name, _ in _positional(old)} | _by_name(old).keys()
     positional_count = len(_positional(old))
     needed = [name for name, optional in _positional(new)[positional_count:] if not optional]
     needed += [each.arg for each, default in zip(new.kwonlyargs, new.kw_defaults, strict=True) if default is None]
     found += [f"parameter {name!r} is new and has no default" for name in needed if name not in known]
+
     if old.vararg and (not new.vararg or len(_positional(new)) > positional_count):
         found.append(f"*{old.vararg.arg} does not take what it took")
     if old.kwarg and not new.kwarg:
@@ -155,10 +160,12 @@ def test_more_permissive_signature_is_compatible(before: str, now: str) -> None:
 def test_comparison_detects_incompatible_changes_to_names_and_options() -> None:
     before = parse("kv put\nkv put --level | default quorum | takes all | takes one\nkv put argument 1 | required\n")
     assert incompatibilities(before, before) == []
+
     more = "kv get\nkv get argument 1 | required\nkv put --new\nkv put --level | takes two\n"
     added = {name: words | before.get(name, frozenset()) for name, words in (before | parse(more)).items()}
     assert incompatibilities(before, added) == []
     assert incompatibilities(before, before | parse("kv put argument 1")) == []
+
     assert incompatibilities(before, before | parse("kv put argument 2 | required")) == [
         "kv put argument 2: is new and required, so that what was sent before is refused"
     ]
@@ -183,12 +190,9 @@ def test_responses_may_only_gain_fields() -> None:
         "g: parameter 'a' is gone",
         "g: is 'await' now",
     ]
-    assert (
-        incompatibilities(
-            before, before | parse("GET /a 200 .m | always | gives string\nPOST /b\nPOST /b ?c | required")
-        )
-        == []
-    )
+
+    extended = before | parse("GET /a 200 .m | always | gives string\nPOST /b\nPOST /b ?c | required")
+    assert incompatibilities(before, extended) == []
 
 
 def test_only_documented_names_are_added() -> None:

@@ -15,6 +15,7 @@ def bare_task_lines(source):
     """The lines that start a task neither through `Tasks` nor in a task group."""
     if not any(word in source for word in (*BARE_CALLS, "asyncio.Task(")):
         return []
+
     nodes = list(ast.walk(ast.parse(source)))
     groups = {
         ast.unparse(node.optional_vars)
