@@ -1,5 +1,6 @@
-"""`kv jobs` and its query, on keys in the formats of the job libraries. tests/e2e/redis/test_job_queues.py runs the
-libraries themselves.
+"""`kv jobs` and its query, on keys in the formats of the job libraries.
+
+tests/e2e/redis/test_job_queues.py runs the libraries themselves.
 """
 
 import json
@@ -40,6 +41,7 @@ KEYS = {
         "XREADGROUP GROUP taskiq worker COUNT 1 STREAMS taskiq >",
     ],
 }
+# The queue's name, and its waiting, running, scheduled and failed jobs.
 SIZES = {
     "arq": (b"arq:queue", 2, 1, 1, None),
     "bullmq": (b"mail", 2, 1, 0, 1),
@@ -55,15 +57,17 @@ async def test_the_queues_of_each_library_are_found_in_their_database(monkeypatc
     async with TextRedisFixture(LEVEL) as server:
 
         async def listed(database):
-            return (await server.store.view(job_queues(database, 5_000), timeout_s=60)).queues
+            return (await server.store.view(job_queues(database, now_ms=5_000), timeout_s=60)).queues
 
         redis = await server.connect()
         await redis("MSET rq:queues text unacked text taskiq text _kombu.binding.x text")
         await redis("SELECT 3")
         for command in (command for commands in KEYS.values() for command in commands):
             assert not str(await redis(command)).startswith("-")
+
         assert await listed(None) == await listed(3) == [(3, library, sizes) for library, sizes in SIZES.items()]
         assert await listed(0) == []
+
         monkeypatch.setattr(limits, "JOB_KEYS_EXAMINED_MAX", 3)
         assert (3, "celery", (b"mail", 3, None, None, None)) in await listed(3)
 
@@ -86,12 +90,14 @@ async def test_the_list_is_marked_truncated_once_a_queue_is_missing(add_queue, m
         redis = await server.connect()
         for count in range(1, 5):
             await redis(add_queue.format(count))
-            listing = await server.store.view(job_queues(None, 5_000), timeout_s=60)
+            listing = await server.store.view(job_queues(None, now_ms=5_000), timeout_s=60)
             assert listing.truncated == (len(listing.queues) < count)
         assert listing.truncated
 
 
-@pytest.mark.parametrize("flag", [{}, {"truncated": False}, {"truncated": True}])
+@pytest.mark.parametrize(
+    "flag", [{}, {"truncated": False}, {"truncated": True}], ids=["no flag", "complete", "truncated"]
+)
 @pytest.mark.parametrize("as_json", [False, True])
 def test_the_command_prints_a_row_for_each_queue(as_json, flag, monkeypatch, capfd):
     queue = {"database": 1, "library": "huey", "queue": "a\nb", "waiting": 2, "running": None}

@@ -10,6 +10,7 @@ async def test_histogram_in_a_bitfield_keeps_its_time_to_live(node):
     conn = await node.connect()
     count = ("BITFIELD", "h", "OVERFLOW", "SAT", "INCRBY", "u16", "#0", 1, "INCRBY", "u16", "#2", 40_000)
     assert await conn.call(*count) == [1, 40_000]
+
     await conn.call("EXPIRE", "h", 1_000)
     assert await conn.call(*count) == [2, 65_535]
     assert await conn.call("BITFIELD_RO", "h", "GET", "i16", "#2", "GET", "u16", "#9") == [-1, 0]
@@ -24,6 +25,7 @@ async def test_histogram_in_a_bitfield_keeps_its_time_to_live(node):
         ("SETRANGE", "k", 1 << 62, "x"),
         ("BITFIELD", "k", "SET", "u8", 0, 1, "SET", "u8", (1 << 32) - 1, 1),
     ],
+    ids=lambda command: command[0],
 )
 async def test_write_beyond_the_largest_value_changes_nothing(node, command):
     conn = await node.connect()
@@ -34,10 +36,12 @@ async def test_write_beyond_the_largest_value_changes_nothing(node, command):
 async def test_only_returned_bytes_count_against_the_bound_on_a_reply(node):
     conn = await node.connect()
     assert await conn.call("SETRANGE", "k", 999_999, "x") == 1_000_000
+
     await conn.call("MULTI")
     for bit in range(20):
         for command in (("SETBIT", "k", bit, 1), ("GETRANGE", "k", -1, -1), ("STRLEN", "k"), ("APPEND", "k", "")):
             await conn.call(*command)
     assert await conn.call("EXEC") == [0, b"x", 1_000_000, 1_000_000] * 20
+
     assert await conn.call("BITPOS", "k", 0) == 20
     assert error_text(await conn.call("BITOP", "OR", "all", *["k"] * 20)).startswith("TOOLARGE ")

@@ -43,12 +43,14 @@ def test_full_database_refuses_writes_until_its_bound_is_removed(store, cache):
     client = store.client()
     assert "db2_bytes_max" not in client.settings()["settings"]
     assert client.change_setting("db2_bytes_max", 100_000)["settings"]["db2_bytes_max"]["value"] == 100_000
+
     with pytest.raises(ResponseError, match=r"STORAGEFULL .*'db2_bytes_max'"):
         fill(cache)
     with pytest.raises(StorageFull):
         client.put("__db2__:page", "v", level="one")
     assert cache.lock("mutex", timeout=60).acquire(blocking=False)
     client.put("config", "v")
+
     client.change_setting("db2_bytes_max", 0)
     fill(cache)
 
@@ -58,6 +60,7 @@ def test_evicting_database_keeps_the_newest_keys_and_its_locks(store, cache):
     lock = cache.lock("mutex", timeout=600)
     assert lock.acquire(blocking=False)
     lock.extend(60)
+
     fill(cache)
     assert cache.keys("page:*") == [b"page:%d" % number for number in range(21, 30)]
     assert (lock.owned(), cache.info("stats")["evicted_keys"]) == (True, 21)
@@ -72,7 +75,7 @@ def test_bad_setting_is_refused(store, name, value):
 
 def test_pure_cache_evicts_any_key(store, cache):
     assert cache.info("memory")["maxmemory_policy"] == "noeviction"
-    bound(store, 2)
+    bound(store, policy=2)
     cache.pipeline().set("persistent", 1).set("lock", 1, nx=True, ex=600).execute()
     fill(cache)
     assert (cache.exists("persistent", "lock"), cache.info("memory")["maxmemory_policy"]) == (0, "allkeys-lru")
@@ -86,6 +89,7 @@ def test_imported_lock_and_one_with_a_separate_expire_are_spared(store, cache):
     assert cache.setnx("separate", "owner")
     assert cache.expire("separate", 600)
     cache.pipeline().delete("row").hset("row", "name", "tea").expire("row", 600).execute()
+
     fill(cache)
     assert [cache.exists(key) for key in ("imported", "separate", "row")] == [1, 1, 0]
 
@@ -98,24 +102,28 @@ def test_imported_lock_and_one_with_a_separate_expire_are_spared(store, cache):
         lambda cache: cache.pipeline().delete("key").hset("key", "a", 2).expire("key", 600).execute(),
         lambda cache: cache.set("other", 2, ex=600) and cache.rename("other", "key"),
     ],
+    ids=["SET with EX", "SET and EXPIRE", "DEL and HSET", "RENAME"],
 )
 def test_key_of_setnx_is_no_lock_once_it_is_overwritten(store, cache, overwrite):
     bound(store)
     assert cache.setnx("key", 1)
     assert overwrite(cache)
-    fill(cache, 12)
+
+    fill(cache, count=12)
     assert not cache.exists("key")
 
 
 def test_read_is_a_use_also_with_auth(store, cache, monkeypatch):
     monkeypatch.setattr("kvstore.auth.passwords._LOG2_N", 4)
     bound(store)
-    fill(cache, 9)
+    fill(cache, count=9)
     store.client().enable_auth("of the root")
     cache.auth("of the root", "root")
+
     index = store._node.machine.caches[2].evictable
     written = index.get(b"__db2__:page:00")
     wait_for(lambda: cache.get("page:00") and index.get(b"__db2__:page:00") not in (None, written))
+
     cache.set("new", bytes(10_000), ex=600)
     assert (cache.exists("page:00"), cache.exists("page:01")) == (1, 0)
 
@@ -125,6 +133,7 @@ def test_keyspace_has_the_mean_time_to_live_as_its_third_field(cache):
         for number in range(1, 1_500):
             writes.set(number, 1, ex=1_000 * number)
         writes.set("persistent", 1).execute()
+
     fields = cache.info("keyspace")["db2"]
     assert list(fields) == ["keys", "expires", "avg_ttl", "bytes"]
     assert fields["avg_ttl"] == pytest.approx(750_000_000, rel=0.01)
@@ -139,6 +148,7 @@ def test_empty_key_is_read_like_an_absent_one(store, level):
             for read in reads.split("; "):
                 commands.pipeline_execute_command(*read.format(key).split(" "))
         _, *replies = map(repr, commands.execute(raise_on_error=False))
+
     assert replies[: len(replies) // 2] == replies[len(replies) // 2 :]
 
 
@@ -152,12 +162,14 @@ def test_expiry_of_any_type_is_published_but_no_delete_or_eviction(store, cache)
     with cache.pubsub() as subscriber:
         subscriber.psubscribe("__keyevent@*__:expired")
         next_message(subscriber)
+
         fill(cache)
         cache.delete("page:29")
         cache.pipeline().set("string", 1, px=1).hset("hash", "f", 1).pexpire("hash", 1).execute()
         assert {next_message(subscriber) for _ in range(2)} == {
             (b"__keyevent@2__:expired", key) for key in (b"string", b"hash")
         }
+
         store.client().put("leased", "v", ttl=60)
         store.advance(61)
         assert next_message(subscriber) == (b"__keyevent@0__:expired", b"leased")

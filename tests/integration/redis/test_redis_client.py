@@ -16,8 +16,8 @@ GET = (b"GET", b"k")
 async def test_replies_come_in_command_order() -> None:
     server = ScriptedRedisServer(b"+OK\r\n", b"$1\r\nv\r\n", b"$-1\r\n", b":7\r\n", b"*2\r\n+OK\r\n$-1\r\n")
     async with server.open() as client:
-        found = await client.request(SET, GET, GET, (b"INCR", b"n"), (b"EXEC",), timeout_s=5)
-    assert found == [b"OK", b"v", None, 7, [b"OK", None]]
+        replies = await client.request(SET, GET, GET, (b"INCR", b"n"), (b"EXEC",), timeout_s=5)
+    assert replies == [b"OK", b"v", None, 7, [b"OK", None]]
     assert (server.connections, server.commands[0]) == (1, b"SET k v")
 
 
@@ -36,6 +36,7 @@ async def test_error_reply_keeps_its_position_in_the_pipeline() -> None:
 @pytest.mark.parametrize(
     ("response", "timeout_s", "error"),
     [(None, 5.0, ConnectionLost), (b"", 0.2, DeadlineExceeded), (b"nonsense\r\n", 5.0, ConnectionLost)],
+    ids=["disconnects", "silent", "garbage"],
 )
 async def test_unanswered_command_has_unknown_outcome_and_is_not_resent(
     response: bytes | None, timeout_s: float, error: type[KvError | LocalError]
@@ -45,6 +46,7 @@ async def test_unanswered_command_has_unknown_outcome_and_is_not_resent(
         done, *lost = await client.request(SET, (b"SET", b"k", b"2"), timeout_s=timeout_s)
         assert (done, [type(each) for each in lost]) == (b"OK", [error])
         assert getattr(lost[0], "outcome", "unknown") == "unknown"
+
         # The next command uses a new connection, so a late reply cannot be mistaken for its reply.
         assert await client.request((b"SET", b"k", b"3"), GET, timeout_s=5) == [b"OK", b"v"]
     assert server.commands == [b"SET k v", b"SET k 2", b"SET k 3", b"GET k"]
@@ -85,6 +87,7 @@ async def test_cancelled_call_leaves_no_reply_for_the_next() -> None:
         pending = asyncio.create_task(client.one(b"GET", b"first", timeout_s=60))
         while not server.commands:
             await asyncio.sleep(0)
+
         pending.cancel()
         with pytest.raises(asyncio.CancelledError):
             await pending

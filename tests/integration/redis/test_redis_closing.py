@@ -39,12 +39,15 @@ async def hold(server, client, data):
 @pytest.mark.parametrize(
     ("commands", "replies"),
     [(b"INCR n\r\n", [1]), (b"SET k v\r\n", ["OK"]), (b"INCR n\r\nINCR n\r\n", [1, 2]), (b"LPOP l\r\n", ["job"])],
+    ids=["INCR", "SET", "pipeline", "LPOP"],
 )
 async def test_running_command_is_answered_when_a_subscription_ends(server, redis, commands, replies):
     await redis.pipeline("RPUSH l job; HELLO 3; SUBSCRIBE news")
     await hold(server, redis, commands + b"APPEND later x\r\n")
+
     server.store.install(server.store.machine)  # a snapshot, after which messages may be missing
     server.store.gate.set()
+
     assert await read_to_end(redis) == replies
     await eventually(lambda: not server.handouts)
     assert await (await server.connect()).pipeline("EXISTS later; LLEN l") == [0, replies != ["job"]]
@@ -54,6 +57,7 @@ async def test_large_reply_is_complete_although_the_client_has_closed_its_side(s
     client = await server.connect_with_small_buffers()
     await client("RPUSH", "l", LARGE, LARGE, LARGE)
     client.write("LRANGE l 0 -1")
+
     connection = server.server_side(client)
     await eventually(lambda: connection.idle and connection.session.buffered_bytes()[1])
     client.writer.write_eof()
@@ -67,6 +71,7 @@ async def test_further_input_does_not_reset_the_connection_before_the_replies_ar
     redis.writer.transport.pause_reading()
     redis.writer.write(b"INCR n\r\nGET k\r\n")
     await eventually(lambda: server.value(b"n") and connection.idle)
+
     if cause == "retire":
         connection.retire()
     else:
@@ -74,6 +79,7 @@ async def test_further_input_does_not_reset_the_connection_before_the_replies_ar
     for _ in range(5):
         await asyncio.sleep(0.01)
         redis.write("INCR n")
+
     redis.writer.transport.resume_reading()
     assert (await read_to_end(redis))[:2] == [1, LARGE[:300_000]]
     assert server.value(b"n") == b"1"
@@ -113,13 +119,16 @@ async def test_evicted_pipeline_is_refused_up_to_its_end(server, redis, monkeypa
     evict_all(server.store.budget)
     server.store.gate.set()
     replies = [await redis.read() for _ in range(999)]  # the node has caught up with a client that is still sending
+
     redis.writer.write(b"APPEND k x\r\n" * 1_000)
     replies += [await redis.read() for _ in range(1_000)]
+
     if end == "pause":
         monkeypatch.setattr(refused_pipeline, "_QUIET_CHECKS_MIN", 1)
     else:
         server.server_side(redis)._input._refused._deadline = 0
     replies += await read_to_end(redis)
+
     assert [str(reply).split()[0] for reply in replies] == ["1", *["-OVERLOADED"] * 1_999]
     assert server.value(b"k") == b"x"
 
@@ -127,7 +136,8 @@ async def test_evicted_pipeline_is_refused_up_to_its_end(server, redis, monkeypa
 @pytest.mark.long
 async def test_stopping_node_answers_the_executed_part_of_a_long_pipeline():
     async with TextRedisFixture(shutdown_s=10.0) as server:
-        client, write = await server.connect(), server.store.write
+        client = await server.connect()
+        write = server.store.write
 
         async def slow_write(op, **options):
             written = await write(op, **options)
@@ -137,6 +147,7 @@ async def test_stopping_node_answers_the_executed_part_of_a_long_pipeline():
         server.store.write = slow_write
         client.writer.write(b"RPUSH l x\r\nPING\r\n" * 1_000)
         replies = [await client.read()]
+
         await server.server.close()
         replies += await read_to_end(client)
         assert len(replies[::2]) == len(server.store.machine.collections.get(b"l")) < 1_000

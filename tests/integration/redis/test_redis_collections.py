@@ -49,12 +49,15 @@ async def test_moves_use_the_right_end_of_each_list(redis, command, source, dest
 
 
 async def test_blocked_clients_are_served_in_order_and_cost_no_log_entry(server, redis):
-    index = server.store.machine.applied_index
-    first, second = await server.blocked("BLPOP other q 0"), await server.blocked("BLMOVE q done LEFT LEFT 0")
+    index_before = server.store.machine.applied_index
+    first = await server.blocked("BLPOP other q 0")
+    second = await server.blocked("BLMOVE q done LEFT LEFT 0")
     assert await redis("BRPOP q 0.001") is None
-    assert server.store.machine.applied_index == index
+    assert server.store.machine.applied_index == index_before
+
     await redis("RPUSH q a")
     assert await first.read() == ["q", "a"]
+
     await redis("RPUSH q b c")
     assert await second.read() == "b"
     assert [await redis("LRANGE q 0 -1"), await redis("LRANGE done 0 -1")] == [["c"], ["b"]]
@@ -62,10 +65,12 @@ async def test_blocked_clients_are_served_in_order_and_cost_no_log_entry(server,
 
 async def test_a_client_that_disconnects_while_blocked_takes_nothing(server, redis):
     worker = await server.blocked("BZPOPMIN q 0")
+
     worker.writer.write_eof()
     with pytest.raises(EOFError):
         await worker.read()
     await eventually(lambda: not server.server._services.waiters.blocked)
+
     await redis("ZADD q 1 a")
     assert await redis("ZCARD q") == 1
 
@@ -78,10 +83,12 @@ async def test_popped_element_is_released_once_the_client_has_received_it(server
     worker = await server.connect()
     assert await worker("BLPOP q 0") == ["q", "a"]
     assert sign == "time" or len(server.handouts) == 1
+
     if sign == "command":
         await worker("PING")
     elif sign == "close":
         worker.close()
+
     await eventually(lambda: not server.handouts)
     assert await redis("EXISTS q") == 0
 
@@ -91,18 +98,24 @@ async def test_popped_element_is_requeued_if_the_connection_is_reset(server, red
     await redis("RPUSH q a b")
     worker = await server.connect()
     assert await worker("LPOP q") == "a"
+
+    # With a linger time of zero, closing sends a reset.
     worker.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     worker.close()
     await eventually(lambda: not server.handouts)
     assert await redis("LRANGE q 0 -1") == ["a", "b"]
 
 
-@pytest.mark.parametrize(("failure", "held"), [(NoQuorum("cut off"), 1), (Overloaded("busy"), 0)])
+@pytest.mark.parametrize(
+    ("failure", "held"), [(NoQuorum("cut off"), 1), (Overloaded("busy"), 0)], ids=["cut off", "overloaded"]
+)
 async def test_an_element_is_not_released_by_a_node_that_was_cut_off(server, redis, monkeypatch, failure, held):
     monkeypatch.setattr(limits, "REDIS_RECEIVED_AFTER_S", 600)
     await redis("RPUSH q a")
     assert await redis("LPOP q") == "a"
-    handouts, writer = server.server._services.handouts, server.server._services.executor.atomic_batches
+
+    handouts = server.server._services.handouts
+    writer = server.server._services.executor.atomic_batches
     attempts = []
 
     async def fail_once(*arguments, **options):
@@ -119,13 +132,17 @@ async def test_an_element_is_not_released_by_a_node_that_was_cut_off(server, red
 async def test_popped_element_is_requeued_if_the_client_closes_during_the_pop(server, redis):
     await redis("RPUSH q a")
     worker = await server.connect()
-    server.store.gate, server.store.entered = asyncio.Event(), asyncio.Event()
+
+    server.store.gate = asyncio.Event()
+    server.store.entered = asyncio.Event()
     worker.write("BLPOP q 0")
     await server.store.entered.wait()
+
     worker.close()
     await worker.writer.wait_closed()
     version = server.store.machine.collections.version
     server.store.gate.set()
+
     await eventually(lambda: server.store.machine.collections.version > version and not server.handouts)
     assert await redis("LRANGE q 0 -1") == ["a"]
 
@@ -138,8 +155,10 @@ async def test_watch_detects_changes_to_every_type(server, redis, change):
     await redis("HSET h f v")
     await redis("XADD s * f v")
     await redis("WATCH h s")
+
     await (await server.connect())(change)
     assert await redis.transaction("RPUSH q a") is None
+
     await redis("WATCH h s")
     assert await redis.transaction("RPUSH q a") == [1]
 
@@ -149,7 +168,9 @@ async def test_transaction_is_recomputed_if_its_reads_change(server, redis):
 
     def interfere(op):
         del server.store.apply_submitted
-        server.store.apply(commands.atomic_batch((), [steps.Push((b"q",), 0, (b"b",), 0)]))
+        server.store.apply(
+            commands.atomic_batch((), [steps.Push((b"q",), left=0, elements=(b"b",), only_if_present=0)])
+        )
         return server.store.apply(op)
 
     server.store.apply_submitted = interfere
@@ -165,6 +186,7 @@ async def test_stream_commands_work_in_a_transaction(redis):
         1,
         "stream",
     ]
+
     await redis("XREADGROUP GROUP g first STREAMS s >")
     claimed, missing = await redis.transaction("XAUTOCLAIM s g second 0 0-0", "XAUTOCLAIM s other second 0 0-0")
     assert (claimed, missing.split()[0]) == (["0-0", [["1-1", ["f", "v"]]], []], "-NOGROUP")
@@ -190,11 +212,13 @@ async def test_streams_are_keys_like_any_other(server, redis):
     assert [await redis(each) for each in ("EXISTS s", "TYPE s", "KEYS *", "DBSIZE")] == [1, "stream", ["s"], 1]
     assert (await redis("GET s")).startswith("-WRONGTYPE")
     assert [await redis(each) for each in ("EXPIRE s 100", "RENAME s t", "TTL t", "XLEN t")] == [1, "OK", 100, 1]
+
     server.store.now_ms += 100_001
     machine = server.store.machine
     as_leader = commands.expire(machine.applied_term, list(machine.leases))  # below deadlines, the key has a lease
     server.store.apply(as_leader if machine.leases else commands.expire_keys(1))
     assert await redis("EXISTS t") == 0
+
     assert [await redis(each) for each in ("XADD s 1-1 f v", "DEL s", "XLEN s")] == ["1-1", 1, 0]
     assert [await redis(each) for each in ("XADD s 1-1 f v", "SET s v")] == ["1-1", "OK"]
     assert (await redis("XADD s * f v")).startswith("-WRONGTYPE")
@@ -210,7 +234,9 @@ async def test_renamed_key_keeps_its_ttl_lease_when_the_old_name_is_reused(serve
 async def test_set_command_replaces_a_collection_that_this_node_had_not_seen(server, redis):
     def interfere(op):
         del server.store.apply_submitted
-        server.store.apply(commands.atomic_batch((), [steps.Push((b"k",), 0, (b"a",), 0)]))
+        server.store.apply(
+            commands.atomic_batch((), [steps.Push((b"k",), left=0, elements=(b"a",), only_if_present=0)])
+        )
         return server.store.apply(op)
 
     server.store.apply_submitted = interfere
@@ -233,6 +259,7 @@ async def test_xgroup_setid_moves_a_group_to_the_start_of_its_stream(redis):
 async def test_scan_returns_names_of_all_types_in_order(redis):
     for command in ("SET a v", "RPUSH b v", "SADD c v", "XADD d * f v", "SET e v", "SET f v", "HSET g f v"):
         await redis(command)
+
     cursor, names = await redis("SCAN 0 COUNT 2")
     while cursor != "0":
         cursor, page = await redis(f"SCAN {cursor} COUNT 2")
@@ -244,6 +271,7 @@ async def test_scan_returns_names_of_all_types_in_order(redis):
 async def test_a_large_set_is_scanned_in_several_calls(redis):
     members = [str(number) for number in range(2_000)]
     await redis(f"SADD s {' '.join(members)}")
+
     cursor, seen = await redis("SSCAN s 0")
     assert cursor != "0"
     while cursor != "0":
@@ -259,6 +287,7 @@ async def test_databases_are_separate_and_flushed_in_steps(server, redis, monkey
     for connection in (redis, other):
         for command in ("SET a v", "RPUSH b v", "XADD c * f v", "SET z v", "HSET y f v"):
             await connection(command)
+
     assert [await other("BLPOP b 0"), await other("KEYS *"), await redis("DBSIZE")] == [["b", "v"], list("acyz"), 5]
     assert [await redis("FLUSHDB"), await redis("KEYS *"), await other("DBSIZE")] == ["OK", [], 4]
     assert [await redis("FLUSHALL"), await other("DBSIZE")] == ["OK", 0]
@@ -273,9 +302,11 @@ async def test_published_message_reaches_subscribers_after_its_transaction_commi
         ["subscribe", "news", 1],
         ["psubscribe", "n*", 2],
     ]
+
     assert await redis.transaction("SETEX k 60 v", "PUBLISH news hello") == ["OK", 2]
     assert await subscriber.read() == ["message", "news", "hello"]
     assert await subscriber.read() == ["pmessage", "n*", "news", "hello"]
+
     await subscriber("UNSUBSCRIBE")
     assert await redis("PUBSUB NUMSUB news") == ["news", 0]
 
@@ -300,6 +331,7 @@ async def test_mixed_version_cluster_refuses_only_new_features(server, redis):
     server.store.apply_submitted = older_member
     for command in ("RPUSH q a", "HSET h f v", "PUBLISH c m", "RENAME a b"):
         assert (await redis(command)).startswith("-UPGRADEINCOMPLETE n2 must be upgraded")
+
     await redis("XGROUP CREATE s g $ MKSTREAM")
     await redis("WATCH a")
     replies = await redis.transaction("SET a 1 EX 60", "INCR a", "XADD s * f v", "XACK s g 1-1", "EXPIRE a 9", "DEL b")
@@ -329,7 +361,7 @@ UNLOCK_SCRIPTS = [
 ]
 
 
-@pytest.mark.parametrize("script", UNLOCK_SCRIPTS)
+@pytest.mark.parametrize("script", UNLOCK_SCRIPTS, ids=["usual", "with a comment", "pcall and unlink", "early return"])
 async def test_equivalent_unlock_scripts_release_a_lock(redis, script):
     await redis("SET lock mine")
     assert await redis("EVAL", script, 1, "lock", "other") == 0
@@ -343,6 +375,7 @@ async def test_equivalent_extend_scripts_extend_a_lock(redis):
         if value == ARGV[1] then return redis.call("PEXPIRE", KEYS[1], tonumber(ARGV[2]))
         elseif value == false then return -1 else return 0 end"""
     assert await redis("EVAL", script, 1, "lock", "mine", 9_000) == -1
+
     await redis("SET lock mine")
     assert [await redis("EVAL", script, 1, "lock", token, 9_000) for token in ("other", "mine")] == [0, 1]
     assert await redis("TTL lock") == 9
@@ -355,6 +388,7 @@ async def test_django_redis_counter_scripts_lose_no_increment(server, redis):
         f"local exists = redis.call('EXISTS', KEYS[1])\nif (exists == 1) then\n{increment}\nelse return false end"
     )
     assert [await redis("EVAL", script, 1, "hits", 1) for script in (existing, increment)] == [None, 1]
+
     clients = [await server.connect() for _ in range(4)]
     await asyncio.gather(*(client("EVAL", existing, 1, "hits", 2) for client in clients))
     assert await redis("GET hits") == "9"
@@ -374,6 +408,7 @@ async def test_other_databases_do_not_count_against_the_limits_of_a_transaction(
     for database in (1, 10, 0):
         await redis(f"SELECT {database}")
         await redis("MSET A 1 z 1")  # in database 0, these sort before and after the other databases
+
     for command in ("MULTI", "KEYS *", "KEYS __db1__:A*", "FLUSHDB", "DBSIZE", "SELECT 10", "DBSIZE"):
         await redis(command)
     assert await redis("EXEC") == [["A", "z"], [], "OK", 0, "OK", 2]
@@ -387,9 +422,10 @@ async def test_flush_spares_held_locks_and_protected_prefixes(server, redis, com
     def put_with_lease(key, ttl_ms):
         store.apply(commands.put(key, b"", lease=store.apply(commands.grant(ttl_ms)).revision))
 
-    put_with_lease(b"cached by 0.10.0", 3_600_000)
-    put_with_lease(b"old lock", 10_000)
+    put_with_lease(b"cached by 0.10.0", ttl_ms=3_600_000)
+    put_with_lease(b"old lock", ttl_ms=10_000)
     store.raise_level(LEVEL)
+
     for line in (
         "SET page v EX 300",
         "SET __protected__/config/ 1",
@@ -398,8 +434,9 @@ async def test_flush_spares_held_locks_and_protected_prefixes(server, redis, com
         "SET x v",
     ):
         await redis(line)
-    put_with_lease(b"long lock", 3_600_000)
+    put_with_lease(b"long lock", ttl_ms=3_600_000)
     store.apply(commands.put(b"session", b"", ttl_ms=10_000))
+
     assert await redis(command) == "OK"
     assert await redis("KEYS *") == ["__protected__/config/", "config/flags", "fleet/x", "long lock", "old lock"]
 
@@ -425,7 +462,9 @@ async def test_zadd_counts_updated_members_only_with_ch(redis):
 
 @pytest.mark.parametrize("server", [3], indirect=True)
 async def test_transaction_without_watch_is_not_retried_if_a_member_is_too_old(server, redis):
-    server.store.apply_submitted = refuse = Mock(side_effect=UpgradeIncomplete("n2 must be upgraded"))
+    refuse = Mock(side_effect=UpgradeIncomplete("n2 must be upgraded"))
+    server.store.apply_submitted = refuse
+
     assert (await redis.transaction("SET a 1", "SET b 1")).startswith("-UPGRADEINCOMPLETE")
     assert refuse.call_count == 1
 

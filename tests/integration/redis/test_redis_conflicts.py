@@ -1,5 +1,6 @@
-"""Read-modify-write commands that conflict with other nodes' writes: counters, claims on a contended key, and scripts
-on large collections.
+"""Read-modify-write commands that conflict with the writes of other nodes.
+
+These are counters, claims on a contended key, and scripts on large collections.
 """
 
 import asyncio
@@ -32,7 +33,8 @@ async def remote_client(server, redis, monkeypatch):
     """
     other = RedisServer(server.store, Metrics(), listen=("127.0.0.1", 0), drain_s=0.0)
     await other.start()
-    batches, near = other._services.executor.atomic_batches, []
+    batches = other._services.executor.atomic_batches
+    near = []
     write = batches.write
 
     async def delayed_write(*arguments, **options):
@@ -45,6 +47,7 @@ async def remote_client(server, redis, monkeypatch):
     connection = TextRedisConnection(*await asyncio.open_connection(*other.address))
     connection.near = near
     yield connection
+
     await eventually(lambda: not other._services.executor._claims._tasks)
     await asyncio.gather(*near)
     connection.close()
@@ -66,6 +69,7 @@ async def test_counters_keep_the_time_to_live_and_report_errors(redis):
 async def test_repeatedly_conflicting_command_claims_its_key_and_others_resume_afterwards(server, redis, remote_client):
     subscriber = await server.connect()
     await subscriber("PSUBSCRIBE *claims*")
+
     assert int(await remote_client("INCRBYFLOAT n 1000")) > 1_000
     await eventually(lambda: not server.server._services.executor._claims)
     await asyncio.gather(*remote_client.near)
@@ -85,10 +89,10 @@ async def test_scripts_and_transactions_do_not_copy_large_collections(redis, mon
     await redis("RPUSH", "list", *range(200))
     await redis("ZADD", "ranking", *range(400))
     monkeypatch.setattr(Collection, "copy", None)
-    assert await redis.transaction("ZADD ranking -1 first", "ZCARD ranking", "ZRANGE ranking 0 1") == [
-        *(1, 201),
-        ["first", "1"],
-    ]
+
+    replies = await redis.transaction("ZADD ranking -1 first", "ZCARD ranking", "ZRANGE ranking 0 1")
+    assert replies == [1, 201, ["first", "1"]]
+
     script = (
         "return {redis.call('lpop', 'list'), redis.call('rpush', 'list', 'x'), redis.call('lrange', 'list', -2, -1)}"
     )
@@ -105,7 +109,7 @@ async def test_script_reruns_if_a_large_collection_changes_concurrently(server, 
     async def interfere(self, words):
         monkeypatch.setattr(_ScriptCommands, "execute", execute)
         reply = await execute(self, words)
-        server.store.apply(commands.atomic_batch((), [steps.ListTrim((b"list",), 50, -1)]))
+        server.store.apply(commands.atomic_batch((), [steps.ListTrim((b"list",), start=50, stop=-1)]))
         return reply
 
     monkeypatch.setattr(_ScriptCommands, "execute", interfere)
@@ -122,6 +126,7 @@ async def test_writes_in_a_script_loop_are_merged_and_keep_their_order(redis, mo
         redis.call('zadd', 'ranking', -i, i % 3)
         if i == 70 then redis.call('del', 'list') end
     end"""
+
     assert await redis("EVAL", script, 0) is None
     assert await redis("LRANGE list 0 -1") == [str(i) for i in (80, *range(71, 80), *range(81, 91))]
     assert [await redis("HGETALL hash"), await redis("ZRANGE ranking 0 -1")] == [["1", "89", "0", "90"], [*"021"]]

@@ -57,6 +57,7 @@ async def test_a_blocking_command_ends_with_its_connection(server, redis, comman
     await redis("XGROUP CREATE s g $ MKSTREAM")
     client = await server.blocked(command)
     assert "blocked_clients:1\r\n" in await redis("INFO clients")
+
     client.close()
     await eventually(lambda: len(server.server.sessions()) == 1)
     assert server.blocked_clients == 0
@@ -73,14 +74,17 @@ async def test_a_close_is_noticed_behind_a_full_pipeline(server, redis, command,
     )
     monkeypatch.setattr(limits, "REDIS_PIPELINE_COMMANDS_MAX", 1)
     await redis("XGROUP CREATE s g $ MKSTREAM")
+
     client = await server.blocked(command)
     client.writer.write(b"PING\r\n" * 3)
     await eventually(lambda: not all(each._transport.is_reading() for each in server.server._connections))
+
     client.close()
     if noticed == "by the timer":
         await eventually(lambda: not server.blocked_clients)
     else:
         await eventually(lambda: any(each._tcp.peer_has_closed() for each in server.server._connections))
+
     for each in ("RPUSH q a", "XADD s 1-1 f v"):
         await redis(each)
     await eventually(lambda: len(server.server.sessions()) == 1)
@@ -90,12 +94,17 @@ async def test_a_close_is_noticed_behind_a_full_pipeline(server, redis, command,
 async def test_a_consumer_that_closes_while_its_node_catches_up_takes_nothing(server, redis):
     await redis("XGROUP CREATE s g $ MKSTREAM")
     client = await server.blocked("XREADGROUP GROUP g old BLOCK 0 NOACK STREAMS s >")
-    server.store.gate, server.store.entered = asyncio.Event(), asyncio.Event()
+
+    server.store.gate = asyncio.Event()
+    server.store.entered = asyncio.Event()
     await server.store.wake_readers()
     await server.store.entered.wait()
+
     client.close()
     await eventually(lambda: len(server.server.sessions()) == 1)
-    server.store.apply(commands.stream(b"s", stream_actions.Add(b"", pack_fields([b"f", b"v"]), None, 0)))
+    server.store.apply(
+        commands.stream(b"s", stream_actions.Add(id=b"", event=pack_fields([b"f", b"v"]), trim=None, must_exist=0))
+    )
     server.store.gate.set()
     assert len(await redis("XREADGROUP GROUP g new STREAMS s >")) == 1
 
@@ -103,11 +112,13 @@ async def test_a_consumer_that_closes_while_its_node_catches_up_takes_nothing(se
 async def test_commands_behind_an_interrupted_wait_are_not_executed(server, redis):
     await redis("RPUSH other a")
     client = await server.connect()
+
     client.writer.write(b"LPOP other\r\nBLPOP q 0\r\nSET late 1\r\n")
     client.writer.write_eof()
     assert await client.read() == "a"
     with pytest.raises(EOFError):
         await client.read()
+
     await eventually(lambda: not server.handouts)
     assert await redis("EXISTS late other") == 0
 
@@ -131,6 +142,7 @@ async def test_wait_at_level_one_outlasts_an_outage(server, redis):
     await redis("SET k v")
     redis.write("WAIT 1 0")
     await eventually(lambda: server.blocked_clients)
+
     server.store.not_ready = "no quorum"
     server.store.commit_pending()
     assert await redis.read() == 1
@@ -165,17 +177,21 @@ async def test_the_connection_of_a_vanished_client_ends(server, monkeypatch):
 async def test_a_pop_whose_reply_is_not_acknowledged_is_requeued(either, then, monkeypatch):
     monkeypatch.setattr(limits, "HANDOUT_HOLD_MS", 100)
     server, options = either
-    redis, worker = await server.connect(**options), await server.blocked("BLPOP q 0", **options)
+    redis = await server.connect(**options)
+    worker = await server.blocked("BLPOP q 0", **options)
     drop_incoming_packets(worker.writer)
+
     collections = server.store.machine.collections
     await redis("RPUSH q a")
     await eventually(lambda: collections.version >= 2)  # pushed and popped
+
     if then == "command":
         worker.write("PING")
     elif then == "close":
         worker.close()
     elif then == "node closes":
         worker.write("QUIT")
+
     await eventually(lambda: not server.handouts)
     assert await redis("LRANGE q 0 -1") == ["a"]
 
@@ -184,12 +200,15 @@ async def test_a_pop_whose_reply_is_not_acknowledged_is_requeued(either, then, m
 async def test_a_pop_whose_reply_is_acknowledged_late_is_final(either, monkeypatch):
     monkeypatch.setattr(limits, "HANDOUT_HOLD_MS", 600_000)
     server, options = either
-    redis, worker = await server.connect(**options), await server.blocked("BLPOP q 0", **options)
+    redis = await server.connect(**options)
+    worker = await server.blocked("BLPOP q 0", **options)
     drop_incoming_packets(worker.writer)
+
     await redis("RPUSH q a")
     await eventually(lambda: server.handouts)
     await asyncio.sleep(0.05)
     assert server.handouts
+
     accept_incoming_packets(worker.writer)
     assert await worker.read() == ["q", "a"]
     await eventually(lambda: not server.handouts)
@@ -204,9 +223,11 @@ async def test_an_acknowledged_pop_is_final_while_a_later_reply_is_not_acknowled
     worker.writer.write(b"LPOP q\r\nBLPOP q 0\r\n")
     assert await worker.read() == "a"
     await eventually(lambda: not any(each._tcp.unacknowledged_bytes() for each in server.server._connections))
+
     drop_incoming_packets(worker.writer)
     await redis("RPUSH q b")
     await eventually(lambda: len(server.handouts) == 2)
+
     worker.write("PING")
     await eventually(lambda: len(server.handouts) < 2)
     assert [each.elements for each in server.handouts.values()] == [(b"b",)]
@@ -219,5 +240,6 @@ async def test_a_pop_before_quit_is_final(either):
     client.writer.write(b"RPUSH q a\r\nLPOP q\r\nQUIT\r\n")
     assert [await client.read() for _ in range(3)] == [1, "a", "OK"]
     assert await client.closed()
+
     await eventually(lambda: not server.handouts)
     assert server.store.machine.collections.get(b"q") is None

@@ -35,7 +35,8 @@ def sample(command):
 
 def commit_only_within_footprints(store):
     """The store commits its pending writes when a request has their key in its footprint, and not before."""
-    ensure_fresh, view = store.ensure_fresh, store.view
+    ensure_fresh = store.ensure_fresh
+    view = store.view
 
     def wait_for(footprint, level=Level.QUORUM):
         for part in footprint:
@@ -55,7 +56,9 @@ def commit_only_within_footprints(store):
         wait_for(footprint_of([op], store.machine.lease_keys))
         return store.apply(op)
 
-    store.ensure_fresh, store.view, store.apply_submitted = read, query, write
+    store.ensure_fresh = read
+    store.view = query
+    store.apply_submitted = write
 
 
 @pytest.fixture
@@ -69,9 +72,11 @@ async def server():
 async def test_every_command_waits_for_a_pending_write_of_its_key(server, redis, form, first):
     if form == "script" and not lua.is_installed():
         pytest.skip("needs lupa")
+
     commit_only_within_footprints(server.store)
     before = "SET k 0" if first == "DEL k" else "PING"
     overtaking = {}
+
     for command in COMMANDS:
         if command.needs in KEYLESS or command.group == "scripting":  # a script reads through the other commands
             continue
@@ -80,6 +85,7 @@ async def test_every_command_waits_for_a_pending_write_of_its_key(server, redis,
         replies = await redis.pipeline(FORMS[form].format(sample(command)))
         if server.store.pending and "not allowed" not in str(replies):
             overtaking[command.name] = replies
+
     assert overtaking == {}
 
 

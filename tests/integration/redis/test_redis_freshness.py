@@ -24,11 +24,13 @@ async def server():
 
 def lag_behind(store, key, *earlier):
     """The store applies the steps `earlier` and a put of `key` only before its next quorum read or write."""
-    hold_back(store, commands.atomic_batch((), [*earlier, steps.Put((key,), b"v", 0)]))
+    hold_back(store, commands.atomic_batch((), [*earlier, steps.Put((key,), b"v", ttl_ms=0)]))
 
 
 def hold_back(store, op):
-    ensure_fresh, view, missing = store.ensure_fresh, store.view, [op]
+    ensure_fresh = store.ensure_fresh
+    view = store.view
+    missing = [op]
 
     def catch_up():
         while missing:
@@ -47,7 +49,9 @@ def hold_back(store, op):
         catch_up()
         return store.apply(op)
 
-    store.ensure_fresh, store.view, store.apply_submitted = read, query, write
+    store.ensure_fresh = read
+    store.view = query
+    store.apply_submitted = write
 
 
 def quorum_reads(store):
@@ -110,13 +114,18 @@ async def test_a_stream_command_sees_that_a_string_has_replaced_the_stream(serve
 
 @pytest.mark.parametrize("command", ["SET k v", "SET k v EX 100", "MSET k v j v"])
 async def test_set_replaces_an_acknowledged_stream(server, redis, command):
-    hold_back(server.store, commands.stream(b"k", stream_actions.Add(b"", pack_fields([b"f", b"v"]), None, 0)))
+    hold_back(
+        server.store,
+        commands.stream(b"k", stream_actions.Add(id=b"", event=pack_fields([b"f", b"v"]), trim=None, must_exist=0)),
+    )
     assert await redis(command) == "OK"
     assert [await redis("DEL k"), await redis("TYPE k")] == [1, "none"]
 
 
 async def test_pipelined_sets_keep_their_order_if_one_replaces_an_acknowledged_list(server, redis):
-    hold_back(server.store, commands.atomic_batch((), [steps.Push((b"a",), 0, (b"x",), 0)]))
+    hold_back(
+        server.store, commands.atomic_batch((), [steps.Push((b"a",), left=0, elements=(b"x",), only_if_present=0)])
+    )
     redis.writer.write(b"SET a 1\r\nSET b 1\r\n")
     assert [await redis.read(), await redis.read()] == ["OK", "OK"]
     assert server.store.records[b"a"].mod_revision < server.store.records[b"b"].mod_revision
@@ -196,7 +205,9 @@ async def test_a_script_sees_a_stream_that_was_rebuilt_with_the_same_ids(server,
 
     def rebuild():
         server.store.apply(commands.stream(b"k", stream_actions.Remove()))
-        server.store.apply(commands.stream(b"k", stream_actions.Add(event, pack_fields([b"f", b"new"]), None, 0)))
+        server.store.apply(
+            commands.stream(b"k", stream_actions.Add(event, pack_fields([b"f", b"new"]), trim=None, must_exist=0))
+        )
 
     assert await reply_after_catching_up(server.store, redis, script, rebuild) == [["1-1", ["f", "new"]]]
 

@@ -51,7 +51,8 @@ class EncodedElements:
     """
 
     def __init__(self, monkeypatch):
-        self.peak = self._count = 0
+        self.peak = 0
+        self._count = 0
         for name in ("encode", "encode_small"):
             monkeypatch.setattr(large_replies, name, self._counting(getattr(replies, name)))
 
@@ -91,14 +92,17 @@ async def test_large_replies_encoded_in_slices_equal_unsliced_ones(server, redis
     clients = [await server.connect() for _ in range(3)]
     for client in (redis, *clients):
         await client("HELLO", protocol)
+
     monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 100 * ELEMENT_COUNT)
     expected = [await redis(command) for command in LARGE_READS]
+
     monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 16)
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 64)
     for command, reply in zip(LARGE_READS, expected, strict=True):
         encoded = EncodedElements(monkeypatch)
         assert await asyncio.gather(*(client(command) for client in clients)) == [reply] * 3, command
         assert 0 < encoded.peak <= 4 * limits.TURN_ITEMS_MAX, command
+
     assert await redis.transaction(*LARGE_READS[:12]) == expected[:12]
     assert await redis("SINTERCARD 2 set even LIMIT 299") == 299
     assert server.store.budget.used == 0
@@ -110,6 +114,7 @@ async def test_large_reply_is_consistent_despite_writes_between_slices(server, r
     redis.write("LRANGE list 0 -1")
     while not server.store.budget.usage()["responses"]:
         await asyncio.sleep(0)
+
     assert await writer("LTRIM list 0 0") == "OK"
     assert server.store.budget.usage()["responses"]
     assert await redis.read() == ELEMENTS * 5
@@ -120,6 +125,7 @@ async def test_concurrent_expensive_reads_run_in_separate_loop_iterations(server
     await redis("RPUSH", "list", *ELEMENTS * 10)
     with TurnMeter() as one:
         await redis(*command)
+
     clients = [await server.connect() for _ in range(10)]
     with TurnMeter() as ten:
         await asyncio.gather(*(client(*command) for client in clients))
@@ -140,17 +146,21 @@ async def test_large_samples_are_drawn_in_slices(redis, small_slices):
         everything = await redis("HRANDFIELD", "hash", 2 * ELEMENT_COUNT)
     assert (sorted(everything), everything != ELEMENTS) == (ELEMENTS, True)
     assert meter.longest < ELEMENT_COUNT // 4
+
     repeated = await redis("HRANDFIELD", "hash", -2 * ELEMENT_COUNT, "WITHVALUES")
     assert (len(repeated), [name.upper() for name in repeated[::2]]) == (4 * ELEMENT_COUNT, repeated[1::2])
 
 
 async def test_write_only_transaction_is_sliced_and_applied_at_one_revision(server, redis, small_slices):
     with mock.patch.object(View, "run", autospec=True, side_effect=View.run) as run:
-        peak, before = 0, 0
+        peak = 0
+        before = 0
         writing = asyncio.create_task(redis.transaction(*(f"SET {name} v" for name in ELEMENTS)))
         while not writing.done():
-            peak, before = max(peak, run.call_count - before), run.call_count
+            peak = max(peak, run.call_count - before)
+            before = run.call_count
             await asyncio.sleep(0)
+
     assert writing.result() == ["OK"] * ELEMENT_COUNT
     assert 0 < peak <= limits.TURN_ITEMS_MAX
     assert {record.mod_revision for record in server.store.records.values()} == {server.store.revision}
@@ -158,7 +168,9 @@ async def test_write_only_transaction_is_sliced_and_applied_at_one_revision(serv
 
 async def test_stored_union_is_computed_in_slices_and_recomputed_if_a_set_changes(server, redis, small_slices):
     await fill(redis)
-    parts, in_turn, counts = sets._parts, [], []
+    parts = sets._parts
+    in_turn = []
+    counts = []
 
     def counted_parts(members):
         for part in parts(members):
@@ -179,6 +191,7 @@ async def test_stored_union_is_computed_in_slices_and_recomputed_if_a_set_change
 async def test_large_sets_are_combined_in_shards(redis, small_slices, monkeypatch, command):
     await redis.transaction(f"SADD set {' '.join(ELEMENTS)}", f"SADD even {' '.join(ELEMENTS[::2])}")
     expected = await redis(command)
+
     monkeypatch.setattr("kvstore.redis.commands.sets.REDIS_SET_SHARD_MEMBERS_MAX", 100)
     with mock.patch.object(sets, "_parts", side_effect=sets._parts) as parts:
         assert sorted(await redis(command)) == sorted(expected)
@@ -187,10 +200,12 @@ async def test_large_sets_are_combined_in_shards(redis, small_slices, monkeypatc
 
 async def test_spop_of_a_large_set_does_not_visit_every_member(redis):
     await redis("SADD", "set", *ELEMENTS, *(name.upper() for name in ELEMENTS))
+
     with mock.patch.object(sets, "sample", side_effect=AssertionError):
         popped = [await redis("SPOP set"), *await redis("SPOP set 600")]
         in_transaction, left = await redis.transaction("SPOP set 50", "SCARD set")
     popped += in_transaction + await redis("SPOP set 1000")
+
     assert left == 2 * ELEMENT_COUNT - 651
     assert sorted(popped) == sorted(ELEMENTS + [name.upper() for name in ELEMENTS])
 
@@ -198,11 +213,15 @@ async def test_spop_of_a_large_set_does_not_visit_every_member(redis):
 async def test_scan_cursors_survive_conversion_to_floating_point(redis):
     await fill(redis)
     for command in (["SCAN"], ["HSCAN", "hash"], ["SSCAN", "set"], ["ZSCAN", "ranked"]):
-        cursor, seen, pages = "0", set(), 0
+        cursor = "0"
+        seen = set()
+        pages = 0
         while not pages or cursor != "0":
             cursor, page = await redis(*command, f"{float(cursor):.0f}", "COUNT", 100)
-            seen, pages = seen | set(page), pages + 1
-        assert (seen >= set(ELEMENTS), pages >= ELEMENT_COUNT // 100) == (True, True), command
+            seen |= set(page)
+            pages += 1
+        assert seen >= set(ELEMENTS), command
+        assert pages >= ELEMENT_COUNT // 100, command
 
 
 # Blocked clients and subscribers.
@@ -211,7 +230,8 @@ async def test_scan_cursors_survive_conversion_to_floating_point(redis):
 async def test_blocked_workers_pop_in_small_groups_and_all_get_jobs(server, redis, monkeypatch):
     monkeypatch.setattr("kvstore.node.datatypes.queues.QUEUE_WOKEN_MAX", 4)
     workers = [await server.blocked("BLPOP jobs 0") for _ in range(30)]
-    write, in_flight = server.store.write, []
+    write = server.store.write
+    in_flight = []
 
     async def tracking_write(op, **options):
         assert len(in_flight) <= 5  # and the release of hand-outs
@@ -229,7 +249,8 @@ async def test_blocked_workers_pop_in_small_groups_and_all_get_jobs(server, redi
 
 async def test_write_refusal_keeps_workers_blocked_and_gives_others_a_loading_error(server, redis, monkeypatch):
     await redis("RPUSH jobs a")
-    write, refused = server.store.write, []
+    write = server.store.write
+    refused = []
 
     async def overloaded(op, **options):
         if len(refused) < 3:
@@ -243,8 +264,10 @@ async def test_write_refusal_keeps_workers_blocked_and_gives_others_a_loading_er
 
 
 async def test_one_mset_of_many_keys_reaches_a_keyspace_subscriber(server, redis):
-    subscriber, keys = await server.connect(), [f"page:{number:04}" for number in range(1_500)]
+    subscriber = await server.connect()
+    keys = [f"page:{number:04}" for number in range(1_500)]
     await subscriber("SUBSCRIBE __keyevent@0__:set")
+
     await redis("MSET", *(part for key in keys for part in (key, 1)))
     assert [(await subscriber.read())[2] for _ in keys] == keys
 
@@ -254,12 +277,14 @@ async def test_messages_reach_many_subscribers_in_slices_and_in_order(server, re
     for number, subscriber in enumerate(subscribers):
         await subscriber("PSUBSCRIBE new*" if number % 2 else "SUBSCRIBE news")
     late = await server.connect()
+
     with TurnMeter() as meter:
         await redis.transaction(*(f"PUBLISH news {name}" for name in ELEMENTS[:10]))
         await late("SUBSCRIBE news")
         await redis("PUBLISH news last")
         for subscriber in subscribers:
             assert [(await subscriber.read())[-1] for _ in range(11)] == [*ELEMENTS[:10], "last"]
+
     assert await late.read() == ["message", "news", "last"]
     assert meter.total > 40 * 4  # at least one write for each subscriber
     assert meter.longest <= 2 * limits.TURN_ITEMS_MAX
@@ -272,7 +297,9 @@ async def test_messages_reach_many_subscribers_in_slices_and_in_order(server, re
 def budget(server, monkeypatch):
     """A memory budget of 8 MiB for buffers, with a clock that the test advances. It records its peak usage."""
     budget = server.store.budget
-    budget.bytes_max, budget.now, budget.peak = 8 * MIB, 0.0, 0
+    budget.bytes_max = 8 * MIB
+    budget.now = 0.0
+    budget.peak = 0
     budget.clock = lambda: budget.now
     account_class = type(budget.account("requests"))
     add = account_class.add
@@ -291,6 +318,7 @@ async def test_open_transactions_share_the_budget_and_the_largest_is_refused(ser
         await client("MULTI")
         for _ in range(40 if number else 60):
             assert await client("SET", "k", "x" * 40_000) == "QUEUED"
+
     assert await clients[0].closed()
     assert budget.peak <= budget.bytes_max
     assert await clients[-1]("EXEC") == ["OK"] * 40
@@ -310,6 +338,7 @@ async def test_large_argument_waits_for_memory_before_it_is_refused(redis, budge
 
         assert (await refusal()).startswith("-LOADING OVERLOADED the buffers")
         assert budget.now >= limits.BUFFER_WAIT_S_MAX
+
         redis.write("SET", "k", "y" * 100_000)
         await eventually(lambda: budget.used > other.size)
     assert await redis.read() == "OK"
@@ -319,8 +348,10 @@ async def test_large_argument_waits_for_memory_before_it_is_refused(redis, budge
 async def test_watched_keys_and_channels_count_against_the_budget_until_released(redis, budget):
     await redis("WATCH", *ELEMENTS)
     await eventually(lambda: budget.used > 400 * ELEMENT_COUNT)
+
     await redis("UNWATCH")
     await eventually(lambda: budget.used == 0)
+
     for command, charged in (("SUBSCRIBE", True), ("UNSUBSCRIBE", False)):
         redis.write(command, *ELEMENTS)
         assert [(await redis.read())[1] for _ in ELEMENTS] == ELEMENTS
@@ -332,10 +363,12 @@ async def test_large_reads_wait_until_unread_replies_count_as_stalled(server, re
     await redis("RPUSH", "list", *["x" * 1_000] * 1_000)
     await redis("SET", "k", "x" * 1_000_000)
     expected = await redis(command)
+
     idle = [await server.connect_with_small_buffers() for _ in range(12)]
     for client in idle:
         client.write(command)
     await eventually(lambda: budget.used > 2 * MIB)
+
     assert await (await server.connect())("LLEN list") == 1_000
     assert not budget.evictions["responses"]
 
@@ -355,11 +388,14 @@ async def test_stuck_subscribers_are_evicted_and_a_reading_one_gets_every_messag
     prompt = await server.connect()
     for subscriber in (*stuck, prompt):
         await subscriber("SUBSCRIBE news")
+
     for _ in range(80):
         await redis("PUBLISH", "news", "x" * 50_000)
         assert len((await prompt.read())[2]) == 50_000
+
     assert budget.peak <= budget.bytes_max
     assert budget.evictions["responses"] >= 4
+
     readers = [asyncio.create_task(subscriber.read_until_closed()) for subscriber in stuck]
     assert {reply[0] for reply in await next(asyncio.as_completed(readers))} == {"message"}
     for reading in readers:
@@ -376,11 +412,13 @@ async def test_dropped_backlog_disconnects_only_subscribers_that_missed_a_messag
     for command in ("SUBSCRIBE busy", "PSUBSCRIBE b*", "SUBSCRIBE quiet", "PSUBSCRIBE q*"):
         subscribers[command] = await server.connect()
         await subscribers[command](command)
-    publish_at_once(server, map(str, range(other_channels)), 1)
+
+    publish_at_once(server, map(str, range(other_channels)), size=1)
     for _ in range(9):
-        publish_at_once(server, ["busy"], 1_000_000)
+        publish_at_once(server, ["busy"], size=1_000_000)
     assert budget.evictions["messages"] == 1
-    publish_at_once(server, ["busy", "quiet"], 1)
+
+    publish_at_once(server, ["busy", "quiet"], size=1)
     served = [command for command, client in subscribers.items() if not await client.closed()]
     # With too many channels to remember, any pattern may have missed a message.
     assert served == (["SUBSCRIBE quiet"] if other_channels else ["SUBSCRIBE quiet", "PSUBSCRIBE q*"])
@@ -390,7 +428,8 @@ async def test_clients_are_evicted_before_a_moderate_backlog_although_it_is_larg
     await redis("SUBSCRIBE news")
     for _ in range(15):
         budget.account("responses", lambda _reason: None).add(MIB // 2)
-    publish_at_once(server, ["news"] * 20, 50_000)
+
+    publish_at_once(server, ["news"] * 20, size=50_000)
     assert budget.evictions["responses"]
     assert [(await redis.read())[0] for _ in range(20)] == ["message"] * 20
 
@@ -402,6 +441,7 @@ async def test_quiet_subscriber_is_spared_unless_its_channels_crowd_the_budget(s
     for name in names:
         await subscriber("SUBSCRIBE", name)
     assert budget.used > limits.BUFFER_SMALL_BYTES
+
     budget.now += limits.BUFFER_STALLED_S + 1
     budget.admits(budget.admitted_bytes_max)
     assert budget.evictions["requests"] == (0 if is_spared else 1)
@@ -412,6 +452,7 @@ async def test_popped_element_returns_if_its_unread_reply_is_dropped(server, red
     worker = await server.connect_with_small_buffers()
     worker.write("LPOP jobs")
     await eventually(lambda: server.handouts and budget.usage()["responses"])
+
     budget.bytes_max = 0
     budget.enforce()
     budget.bytes_max = 8 * MIB

@@ -27,11 +27,13 @@ async def test_async_redis_py_lock_works(node: RedisFixture) -> None:
             assert await lock.reacquire()
             assert await client.ttl("l") == 30
         assert node.value(b"l") is None
+
         lost = client.lock("l", timeout=30)
         assert await lost.acquire()
         await other.set("l", lost.local.token)
         with pytest.raises(redis.exceptions.LockNotOwnedError):  # it has no time to live that could be extended
             await lost.extend(30)
+
         await other.set("l", "theirs")
         for call in (partial(lost.extend, 30), lost.reacquire, lost.release):
             with pytest.raises(redis.exceptions.LockNotOwnedError):
@@ -54,7 +56,8 @@ async def test_blocking_redis_py_lock_works(node: RedisFixture) -> None:
 async def test_lock_lost_during_release_is_left_alone(node: RedisFixture) -> None:
     conn = await node.connect()
     await conn.call("SET", "l", "mine")
-    store, apply = node.store, node.store.apply_submitted
+    store = node.store
+    apply = node.store.apply_submitted
 
     def interfere(op: commands.Op) -> Any:
         store.apply_submitted = apply  # type: ignore[method-assign]
@@ -81,18 +84,21 @@ REDLOCK_SCRIPTS = [
 ]
 
 
-@pytest.mark.parametrize(("acquire", "extend", "release"), REDLOCK_SCRIPTS)
+@pytest.mark.parametrize(("acquire", "extend", "release"), REDLOCK_SCRIPTS, ids=["version 5", "version 4.2"])
 async def test_node_redlock_scripts_work(node: RedisFixture, acquire: str, extend: str, release: str) -> None:
     conn = await node.connect()
     before = node.store.revision
     assert await conn.call("EVALSHA", acquire, 2, "a", "b", "mine", 30_000) == 2
     assert node.store.revision == before + 1
     assert [await conn.call("TTL", "a"), await conn.call("TTL", "b")] == [30, 30]
+
     assert await conn.call("EVALSHA", acquire.upper(), 2, "b", "c", "theirs", 30_000) == 0
     assert await conn.call("EXISTS", "c") == 0
+
     assert await conn.call("EVALSHA", extend, 2, "a", "b", "mine", 60_000) == 2
     assert [await conn.call("TTL", "a"), await conn.call("TTL", "b")] == [60, 60]
     assert await conn.call("EVALSHA", extend, 2, "a", "b", "theirs", 90_000) == 0
+
     assert await conn.call("SET", "b", "theirs") == b"OK"
     assert await conn.call("EVALSHA", release, 2, "a", "b", "mine") == 1
     assert [node.value(b"a"), node.value(b"b")] == [None, b"theirs"]
@@ -103,8 +109,10 @@ async def test_older_node_redlock_scripts_work(node: RedisFixture) -> None:
     acquire = "862f31bf38e9b63ce28d6e9e5143551bb34ef981"
     assert await conn.call("EVALSHA", acquire, 1, "a", "mine", 30_000) == b"OK"
     assert await conn.call("EVALSHA", acquire, 1, "a", "theirs", 30_000) is None
+
     assert await conn.call("EVALSHA", "a7aba3bc5d6e99b3003da8b9d80a63b9f4092ecf", 1, "a", "mine", 60_000) == 1
     assert await conn.call("TTL", "a") == 60
+
     release = "cf0e94b2e9ffc7e04395cf88f7583fc309985910"
     assert [await conn.call("EVALSHA", release, 1, "a", token) for token in ("theirs", "mine")] == [0, 1]
 
@@ -116,10 +124,12 @@ async def test_without_lua_other_scripts_are_refused(node: RedisFixture, monkeyp
     assert install_command("lupa") in error_text(await conn.call("EVAL", script, 0))
     assert install_command("lupa") in error_text(await conn.call("SCRIPT", "LOAD", script))
     assert error_text(await conn.call("EVALSHA", "0" * 40, 0)).startswith("NOSCRIPT ")
+
     release = await conn.call("SCRIPT", "LOAD", Lock.LUA_RELEASE_SCRIPT)
     assert await conn.call("SCRIPT", "EXISTS", release, "0" * 40, release.upper()) == [1, 0, 1]
     assert await conn.call("SCRIPT", "FLUSH", "ASYNC") == b"OK"
     assert "SYNC|ASYNC" in error_text(await conn.call("SCRIPT", "FLUSH", "NOW"))
+
     for count, expected in (
         ("x", "not an integer"),
         (-1, "negative"),
@@ -128,9 +138,11 @@ async def test_without_lua_other_scripts_are_refused(node: RedisFixture, monkeyp
         (2, "followed by"),
     ):
         assert expected in error_text(await conn.call("EVALSHA", release, count, "k", "mine")), count
+
     await conn.call("MULTI")
     assert await conn.call("EVALSHA", release, 1, "k", "mine") == b"QUEUED"
     assert await conn.call("EVAL", script, 0) == b"QUEUED"
     assert install_command("lupa") in error_text((await conn.call("EXEC"))[1])
+
     await conn.call("KV.LEVEL", "one")
     assert error_text(await conn.call("EVALSHA", release, 1, "k", "mine")).startswith("LEVELONE ")

@@ -67,6 +67,7 @@ async def test_unpack_rejects_a_range_that_overflows(redis):
     for bounds in ("0, 2^31 - 1", "-2, 2^31 - 1", "-2^31, -2", "-2^31", "2^31, 2^31 - 1", "0/0", "1, 7998"):
         reply = await redis("EVAL", f"return {{unpack({{1, 2, 3}}, {bounds})}}", 0)
         assert reply.startswith("-ERR user_script:1: too many results to unpack"), bounds
+
     for bounds, count in {"'2'": 2, "nil, 1": 1, "1, -1": 0, "-2^31, -2^31 + 2": 3, "1, 7997": 7997}.items():
         assert await redis("EVAL", f"return select('#', unpack({{1, 2, 3}}, {bounds}))", 0) == count, bounds
     assert await redis("EVAL", "local t = {} for i = 1, 7999 do t[i] = i end return #{unpack(t)}", 0) == 7999
@@ -82,16 +83,18 @@ async def test_failed_call_ends_the_script_even_if_its_reply_is_unread(redis):
 
 async def test_a_loop_of_lookups_and_writes_needs_few_round_trips(redis, monkeypatch):
     await redis("HSET", "jobs", *(part for number in range(0, 2_000, 2) for part in (number, "job")))
-    sent, send = [], interpreter._send
-    monkeypatch.setattr(interpreter, "_send", lambda process, message: sent.append(message) or send(process, message))
+    send = mock.Mock(wraps=interpreter._send)
+    monkeypatch.setattr(interpreter, "_send", send)
+
     script = "for i = 1, 2000 do if redis.call('hexists', 'jobs', i) > 0 then redis.call('rpush', 'queue', i) end end"
     await redis("EVAL", script, 0)
     assert await redis("LRANGE queue 0 -1") == [str(number) for number in range(2, 2_000, 2)]
-    assert len(sent) < 50
+    assert send.call_count < 50
 
 
 async def test_script_stops_if_its_process_exits_between_calls(server, redis, monkeypatch):
-    execute, lua = _ScriptCommands.execute, server.server._services.lua
+    execute = _ScriptCommands.execute
+    lua = server.server._services.lua
 
     async def execute_after_exit(commands, words):
         lua._process.kill()
@@ -104,7 +107,8 @@ async def test_script_stops_if_its_process_exits_between_calls(server, redis, mo
 
 
 async def test_script_finishes_although_its_process_gets_the_signal_that_stops_the_node(server, redis, monkeypatch):
-    execute, lua = _ScriptCommands.execute, server.server._services.lua
+    execute = _ScriptCommands.execute
+    lua = server.server._services.lua
 
     async def execute_after_signal(commands, words):
         lua._process.terminate()
@@ -122,6 +126,7 @@ async def test_rq_script_that_empties_a_queue_runs_in_slices(redis, monkeypatch)
     await redis("SELECT 1")
     await redis.transaction(*(f"HSET rq:job:{job} f v" for job in range(21)), "SADD rq:job:3:dependents 4")
     await redis("RPUSH", "queue", *range(20))
+
     monkeypatch.setattr(limits, "REDIS_FLUSHED_KEYS_MAX", 4)
     monkeypatch.setattr(limits, "REDIS_COMMAND_BYTES_MAX", 2_000)
     assert [await redis("EVAL", script, 1, "queue"), await redis("KEYS *")] == [20, ["rq:job:20"]]
@@ -135,6 +140,7 @@ async def test_a_script_is_atomic_in_transactions_and_databases(server, redis):
     workers = [await server.connect() for _ in range(4)]
     for connection in (redis, *workers):
         await connection("SELECT 2")
+
     assert await redis.transaction("RPUSH q a b c d", f"EVALSHA {digest} 1 q", "SCARD q:done") == [4, "a", 1]
     taken = await asyncio.gather(*(worker(f"EVALSHA {digest} 1 q") for worker in workers))
     assert sorted(taken, key=str) == [None, "b", "c", "d"]
@@ -142,7 +148,9 @@ async def test_a_script_is_atomic_in_transactions_and_databases(server, redis):
 
     def interfere(op):
         del server.store.apply_submitted
-        server.store.apply(commands.atomic_batch((), [steps.Push((b"__db2__:q",), 1, (b"urgent",), 0)]))
+        server.store.apply(
+            commands.atomic_batch((), [steps.Push((b"__db2__:q",), left=1, elements=(b"urgent",), only_if_present=0)])
+        )
         return server.store.apply(op)
 
     await redis("RPUSH q e")
@@ -156,8 +164,10 @@ async def test_a_script_gets_the_real_ids_of_its_events(redis):
     for trimmed in (0, 1):
         *ids, count, length = await redis("EVAL", script, 0)
         assert ([event for event, _ in await redis("XRANGE s - +")], count, length) == (ids, trimmed, 2)
+
     await redis("XADD s 99999999999999-5 f v")
     assert await redis("EVAL", f"return {add}", 0) == "99999999999999-6"
+
     digest = await redis("SCRIPT", "LOAD", f"return {add}")
     assert "after XADD with the id *" in (await redis.transaction("XADD s * f v", f"EVALSHA {digest} 0"))[1]
     assert "not allowed" in await redis("EVAL", "return redis.call('xclaim', 's', 'g', 'c', 0, '1-1')", 0)
@@ -170,12 +180,12 @@ async def test_script_is_sandboxed_and_leaves_no_state(server, redis):
         assert await redis("EVAL", script, 0) is None
     assert await redis("EVAL", "return type(select(2, pcall(cjson.decode, {})))", 0) == "string"
     assert "bytecode" in await redis("EVAL", "\x1bLua", 0)
+
     assert "readonly" in await redis("EVAL", "leak = 1", 0)
     await redis("EVAL", "rawset(_G, 'leak', 1) string.rep = nil redis.call = nil", 0)
-    assert await redis("EVAL", "return {rawget(_G, 'leak') == nil, redis.call('echo', string.rep('a', 2))}", 0) == [
-        1,
-        "aa",
-    ]
+    script = "return {rawget(_G, 'leak') == nil, redis.call('echo', string.rep('a', 2))}"
+    assert await redis("EVAL", script, 0) == [1, "aa"]
+
     if sys.platform == "linux":
         bounds = Path(f"/proc/{server.server._services.lua._process.pid}/limits").read_text()
         assert next(line for line in bounds.splitlines() if "open files" in line).split()[3:5] == ["0", "0"]
@@ -189,6 +199,7 @@ async def test_runaway_script_is_stopped_without_effect_and_the_next_runs(redis,
     stopped, after = await redis("EXEC")
     assert "the script was stopped" in stopped
     assert [after, await redis("KEYS *")] == ["OK", ["after"]]
+
     monkeypatch.setattr(limits, "LUA_CPU_S_MAX", 60.0)
     assert "memory" in await redis("EVAL", "local s = 'x' while true do s = s .. s end", 0)
     assert await redis("EVAL", "return 1", 0) == 1
@@ -226,9 +237,17 @@ async def test_the_changes_of_a_script_are_bounded_while_it_runs(server, redis, 
     await redis("SADD", "source", "x" * 10_000)
     monkeypatch.setattr(limits, "REDIS_COMMAND_BYTES_MAX", 20_000)
     monkeypatch.setattr(limits, "REDIS_PENDING_BYTES_MAX", 40_000)
-    executor, views = server.server._services.executor, []
+
+    executor = server.server._services.executor
+    views = []
     new_view = executor.new_view
-    monkeypatch.setattr(executor, "new_view", lambda *given: views.append(new_view(*given)) or views[-1])
+
+    def recording_new_view(*arguments):
+        views.append(new_view(*arguments))
+        return views[-1]
+
+    monkeypatch.setattr(executor, "new_view", recording_new_view)
+
     script = "local big = ('x'):rep(10000) for i = 1, 20 do redis.pcall(%s) end"
     assert (await redis("EVAL", script % call, 0)).startswith("-TOOLARGE")
     assert max(len(view.all_steps()) for view in views) <= 10
@@ -241,14 +260,17 @@ async def test_large_replies_to_and_from_a_script_are_converted_in_slices(redis,
     await redis("RPUSH", "list", *names)
     for name, value in (("SLICE_ITEMS_MAX", 16), ("TURN_ITEMS_MAX", 64), ("SLICE_SMALL_ITEMS_MAX", 8)):
         monkeypatch.setattr(limits, name, value)
+
     converters = [mock.Mock(side_effect=getattr(interpreter, name)) for name in ("_to_lua", "_from_lua")]
     monkeypatch.setattr(interpreter, "_to_lua", converters[0])
     monkeypatch.setattr(interpreter, "_from_lua", converters[1])
+
     running = asyncio.create_task(redis("EVAL", "return {1, redis.call('LRANGE', KEYS[1], 0, -1)}", 1, "list"))
-    most = 0
+    most_in_a_turn = 0
     while not running.done():
         before = sum(each.call_count for each in converters)
         await asyncio.sleep(0)
-        most = max(most, sum(each.call_count for each in converters) - before)
+        most_in_a_turn = max(most_in_a_turn, sum(each.call_count for each in converters) - before)
+
     assert running.result() == [1, names]
-    assert 0 < most <= 2 * limits.TURN_ITEMS_MAX
+    assert 0 < most_in_a_turn <= 2 * limits.TURN_ITEMS_MAX

@@ -90,7 +90,8 @@ class TypedConnection:
     """A connection whose replies keep the RESP type of every element."""
 
     def __init__(self, reader, writer):
-        self.reader, self.writer = reader, writer
+        self.reader = reader
+        self.writer = writer
 
     async def send(self, *words):
         self.writer.write(pack_command(words))
@@ -104,7 +105,8 @@ class TypedConnection:
 
     async def reply(self):
         line = (await self.reader.readline()).decode().rstrip()
-        mark, rest = line[0], line[1:]
+        mark = line[0]
+        rest = line[1:]
         if mark in "*~%" and rest != "-1":
             return [mark, *[await self.reply() for _ in range(int(rest) * (2 if mark == "%" else 1))]]
         if mark in "$=" and rest != "-1":
@@ -115,6 +117,7 @@ class TypedConnection:
 def normalize(words, reply):
     """The reply with its elements sorted, if Redis does not define their order."""
     if words[0] == "TTL" and reply[0] == ":":
+        # The two servers have different clocks, so only thousands of seconds are compared.
         return round(int(reply[1:]) / 1_000) or reply
     return [reply[0], *sorted(reply[1:])] if words[0] in UNORDERED_REPLIES and isinstance(reply, list) else reply
 
@@ -149,11 +152,13 @@ async def servers(connect_to_redis):
 @pytest.mark.long
 @pytest.mark.parametrize(("protocol", "database"), [("2", "0"), ("3", "1")])
 async def test_random_commands_get_the_replies_of_redis(servers, protocol, database):
-    rng, differences = random.Random(protocol), []
+    rng = random.Random(protocol)
+    differences = []
     values = {name: words.split() for name, words in PLACEHOLDERS.items()}
     for connection in servers:
         await connection.send("HELLO", protocol)
         await connection.send("SELECT", database)
+
     for _ in range(150):
         groups = [
             KEY_COMMANDS,
@@ -164,6 +169,7 @@ async def test_random_commands_get_the_replies_of_redis(servers, protocol, datab
         ]
         forms = parse_forms("".join(groups))
         rounds = [[random_command(rng, forms, values) for _ in range(rng.choice((1, 1, 1, 6)))] for _ in range(20)]
+
         for commands in [[["FLUSHDB"]], *rounds, [["KEYS", "*"]], [["DBSIZE"]]]:
             expected, actual = [await replies_of(connection, commands) for connection in servers]
             if expected != actual:
@@ -171,6 +177,7 @@ async def test_random_commands_get_the_replies_of_redis(servers, protocol, datab
                     next(each for each in zip(commands, expected, actual, strict=True) if each[1] != each[2])
                 )
                 break
+
     assert not differences, "\n".join(map(str, differences[:30]))
 
 
@@ -210,6 +217,7 @@ async def test_every_command_leaves_the_contents_that_redis_has(servers, kind, d
     values = {name: words.split() for name, words in (PLACEHOLDERS | {"k": "a a a b b b c d"}).items()}
     keys = ("a", "b", "c", "d", "f", "LEX")
     setup = [("DEL", *keys), *parse_forms(fill), ("EXPIRE", "a", "2000")]
+
     for form in parse_forms(forms):
         rng = random.Random(" ".join(form))
         for command in sorted({random_command(rng, [form], values) for _ in range(draws)}):
@@ -220,8 +228,10 @@ async def test_every_command_leaves_the_contents_that_redis_has(servers, kind, d
 
 @pytest.mark.parametrize("count", [600, pytest.param(20_000, marks=pytest.mark.long)])
 async def test_bit_commands_get_the_replies_of_redis(servers, count):
-    rng, forms = random.Random(count), parse_forms(BIT_COMMANDS + "DEL k; SET k |e; LPUSH d e")
+    rng = random.Random(count)
+    forms = parse_forms(BIT_COMMANDS + "DEL k; SET k |e; LPUSH d e")
     values = {name: words.split() for name, words in PLACEHOLDERS.items()}
+
     for _ in range(count):
         words = random_command(rng, forms, values)
         expected, actual = [await connection.send(*words) for connection in servers]
@@ -230,11 +240,13 @@ async def test_bit_commands_get_the_replies_of_redis(servers, count):
 
 @pytest.mark.parametrize("store", ["ZINTERSTORE", "ZUNIONSTORE"])
 async def test_intersections_and_unions_get_the_replies_of_redis(servers, store):
-    rng, values = random.Random(0), {name: words.split() for name, words in PLACEHOLDERS.items()}
+    rng = random.Random(0)
+    values = {name: words.split() for name, words in PLACEHOLDERS.items()}
     forms = parse_forms(
         f"ZADD k s x s y; ZADD k s x; SADD k x z; DEL k; SET d e; {store} k i k k; {store} k 1 k WEIGHTS ?s;"
         f"{store} k 2 k k WEIGHTS s s; {store} k 2 k k WEIGHTS s s AGGREGATE SUM|MIN|MAX|e;" + "ZADD k 1 x 2 y;" * 4
     )
+
     for _ in range(500):
         words = random_command(rng, forms, values)
         for command in (words, ("ZRANGE", words[1], "0", "-1", "WITHSCORES")):
@@ -269,7 +281,8 @@ INCOMPARABLE = "TIME; INFO; ROLE; WAIT 9 0; READONLY; READWRITE; KV.RECEIPT; SEN
 @pytest.mark.parametrize("protocol", long_except(["2", "3"], ["3"]))
 async def test_every_command_gets_the_reply_of_redis_in_a_transaction(servers, protocol):
     pytest.importorskip("lupa")
-    rng, values = random.Random(protocol), {name: words.split() for name, words in PLACEHOLDERS.items()}
+    rng = random.Random(protocol)
+    values = {name: words.split() for name, words in PLACEHOLDERS.items()}
     transactions = [[each.split() for each in line.split(";")] for line in TRANSACTIONS.strip().splitlines()]
     for text in (
         STRING_COMMANDS,
@@ -282,6 +295,7 @@ async def test_every_command_gets_the_reply_of_redis_in_a_transaction(servers, p
     ):
         forms = [[name, *form[1:]] for form in parse_forms(text) for name in form[0].split("|")]
         transactions.append([["FLUSHDB"], *(random_command(rng, [form], values) for form in forms)])
+
     for connection in servers:
         await connection.send("HELLO", protocol)
         await connection.send("SELECT", "1")
@@ -289,6 +303,7 @@ async def test_every_command_gets_the_reply_of_redis_in_a_transaction(servers, p
         expected, actual = [await replies_of(connection, commands) for connection in servers]
         for words, of_redis, ours in zip(commands, expected, actual, strict=True):
             assert ours == of_redis, words
+
     others = parse_forms(INCOMPARABLE)
     assert [reply for reply in await replies_of(servers[1], others) if reply[0] == "-"] == []
     tried = {words[0] for commands in (*transactions, others) for words in commands}
@@ -325,19 +340,22 @@ async def test_scripts_get_the_replies_of_redis(servers, protocol):
     for connection in servers:
         await connection.send("HELLO", protocol)
         await connection.send("SELECT", "1")
+
     for script in (line.replace("<newline>", "\n") for line in SCRIPTS if line and not line.startswith("--")):
         expected, actual = [await connection.send("EVAL", script, "1", "key", "argument") for connection in servers]
         if isinstance(actual, str):  # unlike Redis, this server names the command that it refuses
             actual = re.sub(r"(from script): '\w*'", r"\1", actual)
         if expected != actual:
             differences.append(f"{script}\n    Redis: {expected}\n    here:  {actual}")
+
     assert not differences, "\n".join(differences)
 
 
 @pytest.mark.long
 async def test_acknowledgements_in_scripts_get_the_replies_of_redis(servers):
     pytest.importorskip("lupa")
-    rng, values = random.Random(0), {"id": ["1", "2", "3-0", "4"]}
+    rng = random.Random(0)
+    values = {"id": ["1", "2", "3-0", "4"]}
     setup = "FLUSHDB; XADD s 1 f v; XADD s 2 f v; XADD s 3 f v; XGROUP CREATE s g 0; XREADGROUP GROUP g c STREAMS s >"
     forms = parse_forms(
         "XACK s g id ?id;" * 5
@@ -374,26 +392,35 @@ def source_of(rng):
 
 
 async def test_the_model_gives_the_replies_of_redis(connect_to_redis):
-    redis, rng, succeeded = await connect_to_redis(ModelConnection), random.Random(1), set()
+    redis = await connect_to_redis(ModelConnection)
+    rng = random.Random(1)
+    succeeded = set()
     invalidations = parse_forms(f"EVAL {'|'.join(scripts.INVALIDATIONS)} 0 p")
+
     for _ in range(150):
         await redis("FLUSHDB")
-        db, source = model.Database(), source_of(rng)
+        db = model.Database()
+        source = source_of(rng)
         commands = [source.draw(invalidations if rng.random() < 0.02 else ()) for _ in range(50)]
         commands += [(name, key) for key in source.keys for name in ("TYPE", "TTL")]
+
         for at, (command, reply) in enumerate(zip(commands, await redis.pipeline(commands), strict=True)):
             assert scripts.execute(db, command) == model.normalize(command, reply), commands[: at + 1]
             if reply and not isinstance(reply, model.Error):
                 succeeded.add(command[1] if command[0] == "EVAL" else command[0])
+
     assert succeeded == model.COMMAND_NAMES | scripts.SCRIPTS.keys()
 
 
 async def test_the_checker_accepts_the_transactions_of_redis(connect_to_redis):
     first, second = [await connect_to_redis(ModelConnection) for _ in range(2)]
-    rng, aborted = random.Random(2), []
+    rng = random.Random(2)
+    aborted = []
+
     for _ in range(40):
         await first("FLUSHDB")
-        source, history = source_of(rng), []
+        source = source_of(rng)
+        history = []
         for _ in range(8):
             transaction = [("MULTI",), *(source.draw() for _ in range(rng.randint(0, 3))), ("EXEC",)]
             watch = [("WATCH", *rng.sample(source.keys, 2))]
@@ -401,6 +428,7 @@ async def test_the_checker_accepts_the_transactions_of_redis(connect_to_redis):
                 for command, reply in zip(commands, await redis.pipeline(commands), strict=True):
                     history.append(Exchange(id(redis), command, reply, 2 * len(history), 2 * len(history) + 1))
             aborted.append(history[-1].reply is None)
+
         result = check(history)
         assert result.verdict is Verdict.VALID, result.findings
     assert 40 < sum(aborted) < 280

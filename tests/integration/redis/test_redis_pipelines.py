@@ -30,12 +30,14 @@ async def one_by_one(redis, script):
 async def outcome(level, send, script):
     """The replies, the watch events and the number of log entries."""
     async with TextRedisFixture(level) as server:
-        redis, machine = await server.connect(), server.store.machine
+        redis = await server.connect()
+        machine = server.store.machine
         await redis("SADD opens the-session")
-        index = machine.applied_index
+        index_before = machine.applied_index
+
         replies = await send(redis, script)
         events = [(at, key, new and record_of(new).value) for at, key, new, *_ in machine.changes(0, 1_000)]
-        return replies, events, machine.applied_index - index
+        return replies, events, machine.applied_index - index_before
 
 
 @pytest.mark.parametrize("level", [PIPELINED_BATCHES - 1, LEVEL])
@@ -47,7 +49,8 @@ async def test_replies_and_watch_events_equal_those_of_single_commands(script, l
 
 @pytest.mark.parametrize(("script", "entries"), [(BLIND, 1), (";".join(["INCR n"] * 300), 3)], ids=["blind", "long"])
 async def test_writes_share_log_entries(script, entries):
-    assert (await outcome(LEVEL, pipeline, script))[2] == entries
+    _, _, entries_written = await outcome(LEVEL, pipeline, script)
+    assert entries_written == entries
 
 
 async def test_event_without_room_fails_alone():
@@ -60,9 +63,11 @@ async def test_event_without_room_fails_alone():
 async def test_full_database_refuses_only_the_writes_before_a_delete():
     with InProcessStore() as store:
         await asyncio.to_thread(store.client().change_setting, "db2_bytes_max", 100_000)
-        redis = TextRedisConnection(*await asyncio.open_connection(*store.redis_url.split("/")[2].split(":")))
+        host, port = store.redis_url.split("/")[2].split(":")
+        redis = TextRedisConnection(*await asyncio.open_connection(host, port))
         await redis("SELECT 2")
         await redis("SET", "large", "v" * 200_000)
+
         refused, *others = await pipeline(redis, "RPUSH l x; DEL large; RPUSH l y")
         redis.close()
     assert ("STORAGEFULL" in refused, others) == (True, [1, 1])
@@ -73,6 +78,7 @@ async def test_writes_of_unknown_outcome_are_not_repeated():
         redis = await server.connect()
         server.store.fail = DeadlineExceeded("no response")
         single = await redis("INCR n")
+
         calls = len(server.store.calls)
         assert await pipeline(redis, "INCR n; INCR n; SET a 1 EX 9") == [single] * 3
         assert len(server.store.calls) == 2 * calls
@@ -99,22 +105,26 @@ async def in_one_turn(server, connections, lines):
 async def test_single_writes_of_several_connections_share_a_batch(monkeypatch, commands_max, entries):
     monkeypatch.setattr("kvstore.limits.REDIS_RUN_COMMANDS_MAX", commands_max)
     async with TextRedisFixture(LEVEL) as server:
-        connections, machine = [await server.connect() for _ in range(6)], server.store.machine
+        connections = [await server.connect() for _ in range(6)]
+        machine = server.store.machine
         await connections[0]("SADD opens the-session")
         await connections[-1]("SELECT 3")
-        index = machine.applied_index
+        index_before = machine.applied_index
+
         lines = ["SET a 1 EX 9", "SETEX a 9 2", "SET b 3 EX 0", "MSET c 4 d 5", "PSETEX e 9000 6", "SET a 7 EX 9"]
         replies = await in_one_turn(server.server, connections, lines)
+
         assert "invalid expire time" in replies.pop(2)
         assert replies == [await connections[0]("SELECT 0")] * 5
         changes = [(revision, key) for revision, key, *_ in machine.changes(0, 100)]
         assert changes == [(1, b"a"), (2, b"a"), (3, b"c"), (3, b"d"), (4, b"e"), (5, b"__db3__:a")]
-        assert machine.applied_index - index == entries
+        assert machine.applied_index - index_before == entries
 
 
 async def test_full_database_does_not_fail_the_write_of_another_connection():
     async with TextRedisFixture(LEVEL) as server:
-        connections, write = [await server.connect() for _ in range(2)], server.store.write
+        connections = [await server.connect() for _ in range(2)]
+        write = server.store.write
 
         async def refuse_database_2(op, **options):
             if "__db2__" in repr(op):
@@ -144,6 +154,5 @@ async def test_writes_before_a_protocol_error_are_answered():
 async def test_shared_entry_is_measured_as_one_wait():
     async with TextRedisFixture() as server:
         await pipeline(await server.connect(), "RPUSH l a; RPUSH l b")
-        assert (
-            'kv_redis_wait_seconds_count{kind="write",level="quorum"} 1.0' in server.metrics.exposition("")[0].decode()
-        )
+        exposition = server.metrics.exposition("")[0].decode()
+        assert 'kv_redis_wait_seconds_count{kind="write",level="quorum"} 1.0' in exposition

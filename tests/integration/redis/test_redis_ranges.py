@@ -30,7 +30,8 @@ async def server(monkeypatch):
 
 def add_events(server, name, fields):
     for number in range(1, COUNT + 1):
-        server.store.apply(commands.stream(name, stream_actions.Add(event_id(number, 0), pack_fields(fields), None, 0)))
+        add = stream_actions.Add(event_id(number, 0), pack_fields(fields), trim=None, must_exist=0)
+        server.store.apply(commands.stream(name, add))
 
 
 def events(ids):
@@ -80,19 +81,21 @@ async def test_refused_ranges_count_as_work_of_their_transaction(server, redis, 
 async def test_refused_ranges_of_many_clients_are_copied_in_different_turns(server, command, monkeypatch):
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", COUNT)
     server.store.budget.bytes_max = 200_000
-    copy_records, turns, loop = Stream.copy_records, [0], asyncio.get_running_loop()
+    copy_records = Stream.copy_records
+    copies_by_turn = [0]
+    loop = asyncio.get_running_loop()
 
     def counted(*arguments, **options):
-        if not turns[-1]:
-            loop.call_soon(turns.append, 0)
-        turns[-1] += 1
+        if not copies_by_turn[-1]:
+            loop.call_soon(copies_by_turn.append, 0)
+        copies_by_turn[-1] += 1
         return copy_records(*arguments, **options)
 
     monkeypatch.setattr(Stream, "copy_records", counted)
     clients = [await server.connect() for _ in range(8)]
     replies = await asyncio.gather(*(client(command) for client in clients))
     assert {reply.split()[0] for reply in replies} == {"-TOOLARGE"}
-    assert max(turns) <= 2
+    assert max(copies_by_turn) <= 2
 
 
 async def test_a_range_that_takes_most_of_the_budget_does_not_wait_for_small_clients(server, redis):
@@ -127,8 +130,10 @@ async def test_pending_events_and_the_full_description_are_listed_whole(redis):
     await redis("XGROUP CREATE s g 0")
     for first in range(0, COUNT, 200):  # a read that continues from a position may be short
         assert await redis("XREADGROUP GROUP g c STREAMS s >") == [["s", events(IDS[first : first + 200])]]
+
     assert [row[0] for row in await redis("XPENDING s g - + 1000000")] == IDS
     assert [row[0] for row in await redis("XPENDING s g - + 550 c")] == IDS[:550]
+
     described = as_map(await redis("XINFO STREAM s FULL COUNT 0"))
     group = as_map(described["groups"][0])
     assert described["entries"] == events(IDS)

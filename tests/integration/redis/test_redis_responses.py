@@ -51,6 +51,7 @@ async def test_excess_arguments_in_a_transaction_give_an_error(node: RedisFixtur
     assert await conn.call("PING", "a", "b") == b"QUEUED"
     (refused,) = await conn.call("EXEC")
     assert error_text(refused) == "ERR wrong number of arguments for 'ping' command"
+
     await conn.call("MULTI")
     await conn.call("SET", "k", 1)
     assert "because of: wrong number of arguments for 'exec' command" in error_text(await conn.call("EXEC", "x"))
@@ -67,6 +68,7 @@ async def test_command_introspection_describes_the_commands(node: RedisFixture) 
     assert b"set" not in reading
     for invalid in (("x",), ("FILTERBY", "PATTERN"), ("FILTERBY", "NAME", "x")):
         assert error_text(await conn.call("COMMAND", "LIST", *invalid)) == "ERR syntax error"
+
     assert await conn.call("COMMAND", "GETKEYS", "MSET", "a", 1, "b", 2) == [b"a", b"b"]
     assert await conn.call("COMMAND", "GETKEYS", "EVAL", Lock.LUA_RELEASE_SCRIPT, 1, "l", "x") == [b"l"]
     assert "no key" in error_text(await conn.call("COMMAND", "GETKEYS", "PING", "a"))
@@ -77,8 +79,10 @@ async def test_hello_and_info_agree_on_version_and_text_is_verbatim(node: RedisF
     hello = await conn.call("HELLO")
     version = hello[hello.index(b"version") + 1]
     assert b"redis_version:" + version + b"\r\n" in await conn.call("INFO", "server")
+
     assert error_text(await conn.call("HELLO", "x")) == "ERR Protocol version is not an integer or out of range"
     assert error_text(await conn.call("HELLO", 3, "SETNAME")) == "ERR Syntax error in HELLO option 'SETNAME'"
+
     await conn.call("HELLO", 3)
     for words in (("INFO",), ("CLIENT", "LIST"), ("CLIENT", "INFO")):
         conn.write(*words)
@@ -91,22 +95,27 @@ async def test_hello_and_info_agree_on_version_and_text_is_verbatim(node: RedisF
 
 
 async def test_commands_work_at_level_one(node: RedisFixture) -> None:
-    conn, other = await node.connect(), await node.connect()
+    conn = await node.connect()
+    other = await node.connect()
     await conn.call("SET", "k", "old")
     assert await conn.call("KV.LEVEL") == [b"quorum", b"quorum"]
     assert await conn.call("KV.LEVEL", "one") == b"OK"
+
     assert await conn.call("SET", "k", "new") == b"OK"
     assert await conn.call("GET", "k") == b"new"
     assert await other.call("GET", "k") == b"old"
     receipt = await conn.call("KV.RECEIPT")
     assert (await conn.call("KV.RECEIPT", receipt))[3] == b"pending"
     assert await conn.call("WAIT", 1, 20) == 0
+
     node.store.commit_pending()
     assert (await conn.call("KV.RECEIPT", receipt))[3] == b"committed"
     assert await conn.call("WAIT", 1, 0) == 1
     assert await other.call("GET", "k") == b"new"
+
     assert await conn.call("DEL", "k", "absent") == 2
     assert await conn.call("EXISTS", "k") == 0
+
     for words in (
         ("INCR", "n"),
         ("SET", "k", 1, "NX"),
@@ -116,6 +125,7 @@ async def test_commands_work_at_level_one(node: RedisFixture) -> None:
         ("EXPIRE", "k", 1),
     ):
         assert error_text(await conn.call(*words)).startswith("LEVELONE "), words
+
     await conn.call("MULTI")
     assert error_text(await conn.call("SET", "k", 1)).startswith("LEVELONE ")
     assert error_text(await conn.call("EXEC")).startswith("EXECABORT ")
@@ -130,6 +140,7 @@ async def test_readonly_mode_reads_at_level_one_and_keeps_the_write_level(node: 
     node.store.calls.clear()
     assert await conn.call("GET", "k") == b"1"
     assert node.store.calls == [("ensure_fresh", Level.ONE)]
+
     await conn.call("READWRITE")
     node.store.calls.clear()
     assert await conn.call("GET", "k") == b"1"
@@ -161,6 +172,7 @@ async def test_level_all_is_passed_to_the_store(node: RedisFixture) -> None:
         (MembersUnreachable("one\r\naway"), "MEMBERSUNREACHABLE", "MEMBERSUNREACHABLE"),
         (RuntimeError("a fault"), "UNKNOWNOUTCOME", "INTERNAL"),
     ],
+    ids=["no quorum", "late write", "level not met", "late read", "overloaded", "unreachable", "bug"],
 )
 async def test_store_errors_have_a_stable_prefix(
     node: RedisFixture, error: Exception, write: str | None, read: str | None, monkeypatch: pytest.MonkeyPatch
@@ -168,6 +180,7 @@ async def test_store_errors_have_a_stable_prefix(
     monkeypatch.setattr("kvstore.limits.ATOMIC_BATCH_RETRY_S", 3_600.0)  # no retries until the deadline
     conn = await node.connect()
     node.store.fail = error
+
     with capture_logs():
         if write is not None:
             for words in (("SET", "k", 1), ("MSET", "k", 1), ("DEL", "k")):
@@ -175,6 +188,7 @@ async def test_store_errors_have_a_stable_prefix(
         if read is not None:
             for words in (("GET", "k"), ("MGET", "k"), ("WATCH", "k")):
                 assert error_text(await conn.call(*words)).startswith(f"{read} ")
+
     node.store.fail = None
     assert await conn.call("SET", "k", 1) == b"OK"
 
@@ -182,7 +196,8 @@ async def test_store_errors_have_a_stable_prefix(
 @pytest.mark.parametrize("command", ["SET", "MSET", "APPEND"])
 async def test_refused_command_is_freed(node: RedisFixture, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
     monkeypatch.setattr(node.store, "submit", refuse_all)
-    conn, value = await node.connect(), bytes(500_000)
+    conn = await node.connect()
+    value = bytes(500_000)
     with memory_grows_by_at_most(4 * len(value)):
         for _ in range(20):
             assert error_text(await conn.call(command, "k", value)).startswith("LOADING OVERLOADED")

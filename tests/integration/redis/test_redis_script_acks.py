@@ -34,6 +34,7 @@ def script_of(text):
         ("XDEL s 1, XACK s g 1, XACK s g 1 2", [1, 1, 1], 0),
         ("XACK s other 1, XACK absent g 1", [0, 0], 2),
     ],
+    ids=["repeated and unknown ids", "deleted event", "no such group"],
 )
 async def test_script_gets_the_number_of_acknowledged_events(redis, calls, replies, left):
     assert await redis("EVAL", script_of(calls), 0) == replies
@@ -52,8 +53,9 @@ async def test_earlier_commands_of_the_transaction_count(redis):
     [
         (stream_actions.Ack(b"g", (event_id(1, 0),)), None),
         (stream_actions.Ack(b"g", (event_id(2, 0),)), "1"),
-        (stream_actions.Add(b"", pack_fields((b"f", b"v")), None, 0), "1"),
+        (stream_actions.Add(id=b"", event=pack_fields((b"f", b"v")), trim=None, must_exist=0), "1"),
     ],
+    ids=["its event", "another event", "new event"],
 )
 async def test_script_conflicts_only_with_an_acknowledgement_of_its_event(server, redis, monkeypatch, action, done):
     batches = server.server._services.executor.atomic_batches

@@ -19,15 +19,20 @@ from tests.support.steady import eventually
 class FakeClusterView:
     """A cluster view in which n1 is this node, and n3 listens on every interface and has a Sentinel port."""
 
-    name, term, leader = "n1", 7, "n2"
+    name = "n1"
+    term = 7
+    leader = "n2"
 
     def __init__(self):
-        self.configuration = Configuration(1, tuple(Member(f"n{n}", f"host{n}:8490", "", True, "") for n in (1, 2, 3)))
+        members = (Member(f"n{n}", f"host{n}:8490", http="", voter=True, identity="") for n in (1, 2, 3))
+        self.configuration = Configuration(index=1, members=tuple(members))
         self.addresses = {"n2": "redis2:6379", "n3": "0.0.0.0:6380"}
 
     def peer(self, name):
         sentinel = "0.0.0.0:26379" if name == "n3" else ""
-        return Peer(name, "", 1, "", redis=self.addresses[name], sentinel=sentinel) if name in self.addresses else None
+        if name not in self.addresses:
+            return None
+        return Peer(name, identity="", incarnation=1, http="", redis=self.addresses[name], sentinel=sentinel)
 
 
 @pytest.fixture
@@ -73,7 +78,8 @@ def to_dict(flat):
 
 async def test_the_master_is_the_leader(server, view, client):
     own = ["127.0.0.1", str(server.server.address[1])]
-    for view.leader, address in (("n2", ["redis2", "6379"]), ("n3", ["host3", "6380"]), ("n1", own)):
+    for leader, address in (("n2", ["redis2", "6379"]), ("n3", ["host3", "6380"]), ("n1", own)):
+        view.leader = leader
         assert await client("SENTINEL get-master-addr-by-name Cache") == address
         master = to_dict(await client("SENTINEL MASTER mymaster"))
         assert [master[name] for name in ("ip", "port", "flags", "quorum")] == [*address, "master", "2"]
@@ -86,7 +92,8 @@ async def test_node_names_itself_if_the_leader_advertises_no_redis_address(serve
 
 
 async def test_wildcard_address_is_replaced_by_the_one_that_the_client_connected_to(server, view, client):
-    view.leader, sentinel = "n1", server.server.sentinel
+    view.leader = "n1"
+    sentinel = server.server.sentinel
     sentinel.address = sentinel.address._replace(host="0.0.0.0")
     assert (await client("SENTINEL get-master-addr-by-name mymaster"))[0] == "127.0.0.1"
 
@@ -96,6 +103,7 @@ async def test_redis_py_discovers_a_master_only_while_the_leader_is_connected(se
     async with sentinel.sentinels[0]:
         assert await sentinel.discover_master("Cache") == ("redis2", 6379)
         assert await sentinel.discover_slaves("Cache") == []
+
         del view.addresses["n2"]
         with pytest.raises(redis.asyncio.sentinel.MasterNotFoundError):
             await sentinel.discover_master("Cache")
@@ -106,6 +114,7 @@ async def test_discovery_waits_for_an_election(view, client, monkeypatch):
     view.leader = None
     client.write("SENTINEL get-master-addr-by-name mymaster")
     await asyncio.sleep(0.02)
+
     view.leader = "n3"
     assert await client.read() == ["host3", "6380"]
 
@@ -136,9 +145,10 @@ async def test_new_leader_is_announced_under_each_master_name(server, view, clie
 async def test_failover_is_announced_by_pattern_on_both_ports(view, client, sentinel_port):
     for subscriber in (client, sentinel_port):
         await subscriber("PSUBSCRIBE *")
+
     view.leader = "n3"
     for subscriber in (client, sentinel_port):
-        assert await read_events(subscriber, 4) == [
+        assert await read_events(subscriber, count=4) == [
             "+sdown master mymaster redis2 6379",
             "+odown master mymaster redis2 6379 #quorum 2/2",
             "+new-epoch 7",
@@ -150,9 +160,10 @@ async def test_members_that_return_are_announced_without_a_failover(view, client
     await client("PSUBSCRIBE [-+]?down")
     subjects = ("master mymaster redis2 6379", f"sentinel {run_id('n2')} redis2 6379 @ mymaster redis2 6379")
     address = view.addresses.pop("n2")
-    assert await read_events(client, 2) == [f"+sdown {subject}" for subject in subjects]
+    assert await read_events(client, count=2) == [f"+sdown {subject}" for subject in subjects]
+
     view.addresses["n2"] = address
-    assert await read_events(client, 2) == [f"-sdown {subject}" for subject in subjects]
+    assert await read_events(client, count=2) == [f"-sdown {subject}" for subject in subjects]
 
 
 @pytest.mark.parametrize("channel", ["+sdown", "-odown", "+sentinel", "+slave", "+replica-reconf-done"])
@@ -167,6 +178,7 @@ async def test_sentinel_port_calls_itself_a_sentinel_and_lists_the_sentinel_port
     assert "redis_mode:sentinel" in info
     assert "master0:name=mymaster,status=ok,address=redis2:6379,slaves=0,sentinels=2" in info
     assert "role:" not in info
+
     assert to_dict(await sentinel_port("HELLO 2"))["mode"] == "sentinel"
     assert await sentinel_port("ROLE") == ["sentinel", ["mymaster", "Cache"]]
     assert await sentinel_port("SENTINEL get-master-addr-by-name mymaster") == ["redis2", "6379"]
@@ -181,6 +193,7 @@ async def test_sentinel_port_serves_no_data(server, client, sentinel_port):
         sentinel_port.write(command)
     for _ in refused:
         assert "on the Sentinel port" in await sentinel_port.read()
+
     for command in ("SUBSCRIBE news", "SUBSCRIBE __keyspace@0__:k", "PSUBSCRIBE *"):
         await sentinel_port(command)
     await client("SET k v")
@@ -202,8 +215,10 @@ async def test_partitioned_node_also_closes_later_connections(server, client, mo
 
 
 async def test_partitioned_node_closes_connections_except_at_level_one(server, client):
-    blocked, local = await server.blocked("BLPOP queue 0"), await server.connect()
+    blocked = await server.blocked("BLPOP queue 0")
+    local = await server.connect()
     await local("READONLY")
+
     server.store.not_ready = "no quorum"
     for connection in (client, blocked):
         with pytest.raises(EOFError):
@@ -224,15 +239,18 @@ async def test_partitioned_node_closes_connections_except_at_level_one(server, c
 )
 async def test_node_that_cannot_serve_ends_waits_for_the_cluster_also_at_level_one(server, client, command):
     await client("XGROUP CREATE s g $ MKSTREAM")
-    waiting, reader = await server.connect(), await server.connect()
+    waiting = await server.connect()
+    reader = await server.connect()
     for connection in (waiting, reader):
         await connection("READONLY")
+
     reader.write("XREAD BLOCK 0 STREAMS other $")
     waiting.write(command)
     if subscribes := command.startswith("SUBSCRIBE"):
         await waiting.read()
     await eventually(lambda: server.blocked_clients == 2 - subscribes)
     await asyncio.sleep(0)  # a keyspace subscription begins in the turn after its confirmation
+
     server.store.not_ready = "the disk is full"
     with pytest.raises(EOFError):
         await waiting.read()
@@ -249,9 +267,11 @@ def send_and_close(server, command):
 async def test_paused_member_drops_commands_of_clients_that_have_disconnected(server, client, members, value):
     server.store.member_count = members
     await client("SET k newer")
+
     send_and_close(server, b"SET k abandoned\r\n")
     client.write("SET waiting 1")
     asyncio.get_running_loop().advance(10)
+
     assert await client.read() == "OK"
     await eventually(lambda: server.server._services.connections_total == 2 and len(server.server.sessions()) == 1)
     assert await client("GET k") == value
@@ -263,15 +283,19 @@ async def test_unpaused_member_executes_commands_of_a_disconnected_client(server
 
 
 async def test_stopping_node_answers_received_commands(server, client):
-    blocked, subscriber = await server.blocked("BLPOP queue 0"), await server.connect()
+    blocked = await server.blocked("BLPOP queue 0")
+    subscriber = await server.connect()
     await subscriber("SUBSCRIBE __keyspace@0__:other")
+
     server.store.gate = asyncio.Event()
     server.store.entered.clear()
     client.writer.write(b"SET k 1\r\nINCR k\r\nBLPOP queue 0\r\n")
     await server.store.entered.wait()
+
     closing = asyncio.create_task(server.server.close())
     await eventually(lambda: len(server.server.sessions()) == 1)
     server.store.gate.set()
+
     assert [await client.read(), await client.read()] == ["OK", 2]
     assert (await client.read()).startswith("-NOLEADER ")  # without a reply, the client would repeat its INCR
     for connection in (client, blocked, subscriber):
@@ -287,6 +311,7 @@ async def test_unknown_outcome_closes_the_connection_only_for_collection_command
     await client("HSET hash field 1")
     monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 0.05)
     monkeypatch.setattr(server.store, "apply_submitted", time_out)
+
     for reply in (await client("INCR n"), await client("SET k v"), await client.transaction("INCR n")):
         assert reply.startswith("-UNKNOWNOUTCOME")
     with pytest.raises(EOFError):

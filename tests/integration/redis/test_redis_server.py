@@ -1,4 +1,4 @@
-"""Connections: order, invalid input, bounds and shutdown, over a real socket with a store in memory."""
+"""Connections: order, invalid input, bounds and monitoring, over a real socket with a store in memory."""
 
 import asyncio
 
@@ -18,6 +18,7 @@ async def test_replies_come_in_command_order(node: RedisFixture) -> None:
         conn.write("GET", "k")
         conn.write("ECHO", number)
         conn.write("INCR", "n")
+
     for number in range(300):
         expected = [b"OK", b"%d" % number, b"%d" % number, number + 1]
         assert [await conn.read() for _ in expected] == expected
@@ -32,12 +33,15 @@ async def test_consecutive_sets_are_applied_in_order(node: RedisFixture) -> None
 
 
 async def test_flooding_client_does_not_starve_others(node: RedisFixture) -> None:
-    flood, other = await node.connect(), await node.connect()
-    number = await flood.call("CLIENT", "ID")
-    (connection,) = [each for each in node.server._connections if each.session.id == number]
+    flood = await node.connect()
+    other = await node.connect()
+    flood_id = await flood.call("CLIENT", "ID")
+    (connection,) = [each for each in node.server._connections if each.session.id == flood_id]
+
     count = 10 * limits.REDIS_RUN_COMMANDS_MAX
     connection.data_received(b"*1\r\n$4\r\nPING\r\n" * count)
     assert not connection.idle
+
     for number in range(3):
         assert await other.call("ECHO", number) == b"%d" % number
     assert [await flood.read() for _ in range(count)] == [b"PONG"] * count
@@ -51,6 +55,7 @@ async def test_one_failed_command_does_not_stop_the_next(node: RedisFixture) -> 
     conn.write("NONSENSE", "a")
     conn.write("GET")
     conn.write("SET", "k", "v")
+
     assert "a key must have at least one byte" in error_text(await conn.read())
     assert error_text(await conn.read()).startswith("TOOLARGE ")
     assert error_text(await conn.read()) == "ERR unknown command 'NONSENSE', with args beginning with: 'a'"
@@ -78,14 +83,32 @@ async def test_one_failed_command_does_not_stop_the_next(node: RedisFixture) -> 
         b"*1\r\n$" + b"1" * 40,
         b"*1\r\n$99999999999\r\n",
     ],
+    ids=[
+        "integer argument",
+        "nested array",
+        "count is no number",
+        "length is no number",
+        "nil argument",
+        "huge count after a command",
+        "count overflows",
+        "huge count",
+        "unbalanced quote",
+        "long inline command",
+        "endless count",
+        "endless length",
+        "huge length",
+    ],
 )
 async def test_protocol_error_closes_only_its_own_connection(node: RedisFixture, data: bytes) -> None:
-    conn, other = await node.connect(), await node.connect()
+    conn = await node.connect()
+    other = await node.connect()
+
     conn.writer.write(data)
-    found = await conn.read()
-    if found == b"PONG":
-        found = await conn.read()
-    assert error_text(found)
+    reply = await conn.read()
+    if reply == b"PONG":
+        reply = await conn.read()
+
+    assert error_text(reply)
     assert await conn.closed()
     assert await other.call("PING") == b"PONG"
 
@@ -95,14 +118,15 @@ async def test_oversized_value_is_refused_and_the_connection_stays_open(node: Re
     large = b"x" * (limits.VALUE_BYTES_MAX + 1)
     assert await conn.call("SET", "k", large[1:]) == b"OK"
     assert await conn.call("GET", "k") == large[1:]
+
     conn.write("SET", "k", large)
     conn.write("PING")
     assert error_text(await conn.read()).startswith("TOOLARGE ")
     assert await conn.read() == b"PONG"
+
     assert error_text(await conn.call("APPEND", "k", "y")).startswith("TOOLARGE ")
-    assert error_text(await conn.call("MSET", *(word for n in range(5) for word in (n, large[1:])))).startswith(
-        "TOOLARGE "
-    )
+    five_large_pairs = [word for key in range(5) for word in (key, large[1:])]
+    assert error_text(await conn.call("MSET", *five_large_pairs)).startswith("TOOLARGE ")
     assert await conn.call("DBSIZE") == 1
 
 
@@ -113,6 +137,7 @@ async def test_commands_may_arrive_byte_by_byte_and_inline(node: RedisFixture) -
         await conn.writer.drain()
         await asyncio.sleep(0)
     assert [await conn.read(), await conn.read()] == [b"OK", b"*1\r\nx"]
+
     conn.writer.write(
         b"\r\nset line 'two words'\r\n  get   line\nECHO \"\\x41\\n\"\r\n*0\r\n*-1\r\n*1\r\n$4\r\nPING\r\n"
     )
@@ -137,23 +162,27 @@ async def test_non_array_input_is_an_inline_command(node: RedisFixture) -> None:
 async def test_client_that_sends_without_reading_gets_backpressure(node: RedisFixture) -> None:
     conn = await node.connect()
     await conn.call("SET", "k", b"x" * 100_000)
+
     command = b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n"
     count = 20_000
     conn.writer.write(command * count)
     await asyncio.sleep(0.2)
+
     assert node.server._services is not None
     assert node.store.budget.used < 4 * limits.REDIS_PIPELINE_BYTES_MAX
     for _ in range(50):
         assert len(await conn.read()) == 100_000
 
 
-@pytest.mark.parametrize("last", [(), ("QUIT",)])
+@pytest.mark.parametrize("last", [(), ("QUIT",)], ids=["stays", "quits"])
 async def test_client_that_does_not_read_is_disconnected(
     node: RedisFixture, monkeypatch: pytest.MonkeyPatch, last: tuple[str, ...]
 ) -> None:
     monkeypatch.setattr(limits, "REDIS_WRITE_S_MAX", 0.2)
-    conn, other = await node.connect(), await node.connect()
+    conn = await node.connect()
+    other = await node.connect()
     await conn.call("SET", "k", b"x" * limits.VALUE_BYTES_MAX)
+
     conn.writer.transport.pause_reading()  # type: ignore[attr-defined]
     for _ in range(60):
         conn.write("GET", "k")
@@ -162,6 +191,7 @@ async def test_client_that_does_not_read_is_disconnected(
     while len(node.server.sessions()) > 1:
         await other.call("PING")
         await asyncio.sleep(0.01)
+
     assert node.server._services is not None
     assert node.store.budget.used == 0
 
@@ -190,6 +220,7 @@ async def test_one_address_does_not_take_all_connections(node: RedisFixture) -> 
     assert await conns[0].call("PING") == b"PONG"
     assert error_text(await conns[2].read()) == "ERR max number of clients reached"
     assert await conns[2].closed()
+
     conns[0].writer.close()
     conns[1].writer.close()
     async with asyncio.timeout(10):
@@ -211,9 +242,11 @@ async def test_resp3_is_supported(node: RedisFixture) -> None:
         b"appendfsync": b"always",
         b"appendonly": b"yes",
     }
+
     conn.write("GET", "absent")
     assert await conn.reader.readexactly(3) == b"_\r\n"
     assert error_text(await conn.call("HELLO", 4)).startswith("NOPROTO ")
+
     assert await conn.call("RESET") == b"RESET"
     conn.write("GET", "absent")
     assert await conn.reader.readexactly(5) == b"$-1\r\n"
@@ -224,11 +257,13 @@ async def test_client_metadata_is_stored_and_reported(node: RedisFixture) -> Non
     assert await conn.call("CLIENT", "SETINFO", "LIB-NAME", "redis-py") == b"OK"
     assert await conn.call("CLIENT", "SETNAME", "a b") is not None
     assert await conn.call("CLIENT", "NO-EVICT", "on") == b"OK"
-    number = await conn.call("CLIENT", "ID")
+
+    client_id = await conn.call("CLIENT", "ID")
     line = (await conn.call("CLIENT", "LIST")).decode()
-    assert f"id={number} " in line
+    assert f"id={client_id} " in line
     assert "lib-name=redis-py" in line
-    assert (await conn.call("CLIENT", "INFO")).decode().startswith(f"id={number} ")
+    assert (await conn.call("CLIENT", "INFO")).decode().startswith(f"id={client_id} ")
+
     assert await conn.call("QUIT") == b"OK"
     assert await conn.closed()
 
@@ -238,11 +273,13 @@ async def test_info_and_metrics_report_true_values(node: RedisFixture) -> None:
     await conn.call("SET", "k", 1)
     await conn.call("GET", "k")
     await conn.call("NONSENSE")
+
     text = (await conn.call("INFO")).decode()
     assert "# Keyspace\r\ndb0:keys=1,expires=0,avg_ttl=0\r\n" in text
     assert "kv_leader:n1\r\n" in text
     assert "connected_clients:1\r\n" in text
     assert (await conn.call("INFO", "keyspace")).decode() == "# Keyspace\r\ndb0:keys=1,expires=0,avg_ttl=0\r\n"
+
     exposition = node.metrics.exposition("")[0].decode()
     assert 'kv_redis_commands_total{command="SET",outcome="ok"} 1.0' in exposition
     assert 'kv_redis_commands_total{command="other",outcome="ERR"} 1.0' in exposition
@@ -250,7 +287,7 @@ async def test_info_and_metrics_report_true_values(node: RedisFixture) -> None:
     assert "kv_redis_connections 1.0" in exposition
 
 
-# -- shutdown
+# -- with redis-py
 
 
 async def test_monitoring_commands_report_true_values(node: RedisFixture) -> None:
@@ -259,8 +296,10 @@ async def test_monitoring_commands_report_true_values(node: RedisFixture) -> Non
         await client.set("k", "v" * 1_000)
         with pytest.raises(redis.ResponseError):
             await client.incr("k")
-        info, own = await client.info(), await client.client_info()
+        info = await client.info()
+        own = await client.client_info()
         assert await client.config_get("maxmemory") == {"maxmemory": str(node.store.data_bytes_max)}
+
     assert (info["used_memory"], info["maxmemory"]) == (node.store.machine.data_bytes, node.store.data_bytes_max)
     assert (info["errorstat_ERR"], info["db2"]["keys"], info["loading"]) == ({"count": 1}, 1, 0)
     assert [own[name] for name in ("name", "db", "laddr", "flags", "omem")] == ["web", 2, f"{host}:{port}", "N", 0]

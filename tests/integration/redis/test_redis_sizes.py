@@ -67,7 +67,8 @@ def ids_of(rows):
 
 async def scan_to_end(redis, template, *, first="0", queued=False):
     """The items of all pages. `template` has a place for the cursor."""
-    cursor, pages = first, []
+    cursor = first
+    pages = []
     while not pages or cursor != first:
         assert len(pages) < len(NAMES), "the scan does not end"
         command = template.format(cursor)
@@ -82,6 +83,7 @@ async def scan_to_end(redis, template, *, first="0", queued=False):
 @pytest.mark.parametrize(
     ("options", "expected"),
     [("COUNT 1000", ["a", *NAMES, "z"]), ("MATCH k/?5", NAMES[5::10]), ("TYPE stream", NAMES[3::6])],
+    ids=["COUNT", "MATCH", "TYPE"],
 )
 async def test_scan_keeps_its_database_and_its_filter_on_every_page(redis, options, expected, queued):
     await add_keys_of_each_type(redis)
@@ -133,12 +135,15 @@ async def test_read_at_level_all_compares_every_key(server, redis):
 
 
 @pytest.mark.parametrize(
-    ("command", "expected"), [("SUNIONSTORE", NAMES), ("SINTERSTORE", NAMES[10:30]), ("SDIFFSTORE", NAMES[:10])]
+    ("command", "expected"),
+    [("SUNIONSTORE", NAMES), ("SINTERSTORE", NAMES[10:30]), ("SDIFFSTORE", NAMES[:10])],
+    ids=["union", "intersection", "difference"],
 )
 async def test_result_of_large_sets_replaces_only_its_destination(redis, command, expected):
     sets = {"left": NAMES[:30], "right": NAMES[10:], "result": ["old"]}
     for name, members in sets.items():
         await redis("SADD", name, *members)
+
     assert await redis(f"{command} result left right") == len(expected)
     assert {name: sorted(await redis("SMEMBERS", name)) for name in sets} == sets | {"result": expected}
 
@@ -147,11 +152,13 @@ async def test_result_of_large_sets_replaces_only_its_destination(redis, command
 async def test_group_reads_and_claims_each_event_of_several_pages_once(redis, monkeypatch, limit, size):
     await add_events(redis)
     monkeypatch.setattr(f"kvstore.limits.{limit}", size)
+
     pages = []
     while reply := await redis("XREADGROUP GROUP g first COUNT 1000 STREAMS s >"):
         pages.append(ids_of(reply[0][1]))
     assert len(pages) > 2
     assert [each for page in pages for each in page] == IDS
+
     assert ids_of(await scan_to_end(redis, "XAUTOCLAIM s g second 0 {} COUNT 1000", first="0-0")) == IDS
     assert ids_of(await redis(f"XPENDING s g {IDS[1]} {IDS[-2]} 1000 second")) == IDS[1:-1]
 

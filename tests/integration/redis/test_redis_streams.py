@@ -1,5 +1,7 @@
-"""Redis stream commands, compared with redis-server. Its replies to a fixed script are kept in
-tests/golden/redis_streams.json; if the program is installed, random command sequences are compared too.
+"""Redis stream commands, compared with redis-server.
+
+Its replies to a fixed script are kept in tests/golden/redis_streams.json. If the program is installed, random command
+sequences are compared too.
 
 To record the replies again: KV_GOLDEN=write pytest tests/integration/redis/test_redis_streams.py
 """
@@ -101,17 +103,17 @@ VOLATILE_FIELDS = ("idle", "inactive", "seen-time", "active-time", "radix-tree-k
 def without_volatile_fields(reply: Any) -> Any:
     if not isinstance(reply, list):
         return reply
-    found = []
+    kept = []
     items = iter(reply)
     for each in items:
         if isinstance(each, str) and each in VOLATILE_FIELDS:
             next(items)
         elif each in ("pel", "pending") and isinstance(reply, list):
             rows = next(items)
-            found += [each, [[row[0], row[-1]] for row in rows] if isinstance(rows, list) else rows]
+            kept += [each, [[row[0], row[-1]] for row in rows] if isinstance(rows, list) else rows]
         else:
-            found.append(without_volatile_fields(each))
-    return found
+            kept.append(without_volatile_fields(each))
+    return kept
 
 
 @pytest.fixture
@@ -133,6 +135,7 @@ async def test_events_are_appended_atomically_with_other_transaction_writes(redi
     assert await redis.call("XADD", "s", "MAXLEN", "2", "*", "order", "8") == "QUEUED"
     assert await redis.call("XADD", "t", "*", "order", "9") == "QUEUED"
     _, first, paid, second, other = await redis.call("EXEC")
+
     assert paid == 1
     assert await redis.call("XRANGE", "s", "-", "+") == [[first, ["order", "7"]], [second, ["order", "8"]]]
     assert await redis.call("XRANGE", "t", "-", "+") == [[other, ["order", "9"]]]
@@ -142,6 +145,7 @@ async def test_events_are_acknowledged_atomically_with_other_transaction_writes(
     ids = [await redis.call("XADD", "s", "*", "n", str(number)) for number in range(3)]
     await redis.call("XGROUP", "CREATE", "s", "g", "0")
     await redis.call("XREADGROUP", "GROUP", "g", "c", "COUNT", "2", "STREAMS", "s", ">")
+
     await redis.call("MULTI")
     await redis.call("SET", "invoice", "1")
     await redis.call("XACK", "s", "g", ids[0], ids[2], ids[0])
@@ -149,9 +153,11 @@ async def test_events_are_acknowledged_atomically_with_other_transaction_writes(
     await redis.call("XACK", "s", "h", ids[0])
     await redis.call("XADD", "s", "*", "n", "3")
     *done, added = await redis.call("EXEC")
+
     assert done == ["OK", 1, 1, 0]
     assert added > ids[2]
     assert (await redis.call("XPENDING", "s", "g"))[0] == 0
+
     await redis.call("MULTI")
     await redis.call("XACK", "s", "g", ids[0])
     assert await redis.call("EXEC") == [0]
@@ -172,6 +178,7 @@ async def test_event_for_an_absent_stream_with_nomkstream_needs_no_room() -> Non
         redis = await server.connect()
         await redis("XADD first * f v")
         assert await redis("XADD second NOMKSTREAM * f v") is None
+
         await redis("MULTI")
         await redis("XADD second NOMKSTREAM * f v")
         assert await redis("EXEC") == [None]
@@ -207,6 +214,7 @@ async def test_each_command_gets_the_reply_of_redis(redis: JsonConnection) -> No
         async with redis_server() as real:
             lines = [json.dumps(each) for each in await script_replies(real)]
         GOLDEN.write_text("[\n" + ",\n".join(lines) + "\n]\n", encoding="utf-8")
+
     expected = json.loads(GOLDEN.read_text(encoding="utf-8"))
     for (command, reply), actual in zip(expected, await script_replies(redis), strict=True):
         assert actual == [command, reply]
@@ -214,7 +222,9 @@ async def test_each_command_gets_the_reply_of_redis(redis: JsonConnection) -> No
 
 def random_command(rng: random.Random) -> list[str]:
     """A random stream command. It draws from a few ids, so that commands affect each other."""
-    name, group, consumer = rng.choice(["s", "s", "t"]), rng.choice(["g", "g", "h"]), rng.choice(["x", "y"])
+    name = rng.choice(["s", "s", "t"])
+    group = rng.choice(["g", "g", "h"])
+    consumer = rng.choice(["x", "y"])
     event, other = (f"{rng.randint(0, 30)}-{rng.randint(0, 2)}" for _ in range(2))
     count_option = rng.choice([[], ["COUNT", str(rng.randint(1, 4))]])
     return rng.choice(
@@ -321,11 +331,11 @@ async def test_transaction_behaves_as_in_redis_server(redis: JsonConnection) -> 
                 return f"${ids.index(reply)}"
             return reply
 
-        found = []
+        replies = []
         for command in TRANSACTION.replace("\n", " | ").strip(" |").split(" | "):
             words = [ids[int(word[1:])] if word.startswith("$") else word for word in command.split()]
-            found.append([command, without_ids(await conn.call(*words))])
-        return found
+            replies.append([command, without_ids(await conn.call(*words))])
+        return replies
 
     async with redis_server() as theirs:
         assert await transaction_replies(redis) == await transaction_replies(theirs)

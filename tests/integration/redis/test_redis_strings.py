@@ -34,6 +34,7 @@ async def test_set_honours_its_conditions(node: RedisFixture) -> None:
     assert await conn.call("SET", "k", 4, "NX", "GET") == b"3"
     assert await conn.call("SET", "new", 5, "GET") is None
     assert (node.value(b"k"), node.value(b"new")) == (b"3", b"5")
+
     assert error_text(await conn.call("SET", "k", 1, "NX", "XX")) == "ERR syntax error"
     assert error_text(await conn.call("SET", "k", 1, "EX")) == "ERR syntax error"
     assert error_text(await conn.call("SET", "k", 1, "EX", 1, "KEEPTTL")) == "ERR syntax error"
@@ -48,6 +49,7 @@ async def test_legacy_set_commands_work(node: RedisFixture) -> None:
     assert await conn.call("GETSET", "k", 3) == b"1"
     assert await conn.call("GETDEL", "k") == b"3"
     assert await conn.call("GETDEL", "k") is None
+
     assert await conn.call("APPEND", "k", "ab") == 2
     assert await conn.call("APPEND", "k", "cd") == 4
     assert node.value(b"k") == b"abcd"
@@ -59,9 +61,11 @@ async def test_multiple_keys_are_written_at_one_revision(node: RedisFixture) -> 
     assert await conn.call("MSET", "a", 1, "b", 2, "a", 3) == b"OK"
     assert node.store.revision == before + 1
     assert await conn.call("MGET", "a", "b", "c") == [b"3", b"2", None]
+
     assert await conn.call("MSETNX", "b", 9, "c", 9) == 0
     assert await conn.call("MSETNX", "c", 4, "d", 5) == 1
     assert await conn.call("EXISTS", "a", "a", "x", "d") == 3
+
     assert await conn.call("DEL", "a", "b", "x", "a") == 2
     assert await conn.call("UNLINK", "c") == 1
     assert await conn.call("UNLINK", "c") == 0
@@ -73,10 +77,12 @@ async def test_numbers_behave_as_in_redis(node: RedisFixture) -> None:
     conn = await node.connect()
     assert [await conn.call("INCR", "n"), await conn.call("INCRBY", "n", 41)] == [1, 42]
     assert [await conn.call("DECR", "n"), await conn.call("DECRBY", "n", -9)] == [41, 50]
+
     int64_max = (1 << 63) - 1
     await conn.call("SET", "n", int64_max)
     assert error_text(await conn.call("INCR", "n")) == "ERR increment or decrement would overflow"
     assert await conn.call("DECRBY", "n", int64_max) == 0
+
     for written in ("", " 1", "1 ", "+1", "01", "1.0", str(1 << 63), "a"):
         await conn.call("SET", "n", written)
         assert error_text(await conn.call("INCR", "n")) == "ERR value is not an integer or out of range", written
@@ -88,11 +94,14 @@ async def test_concurrent_calls_on_one_key_are_written_together(node: RedisFixtu
     node.store.gate = asyncio.Event()
     first = asyncio.create_task(conns[0].call("INCR", "n"))
     await node.store.entered.wait()
+
     rest = [asyncio.create_task(conn.call("INCR", "n")) for conn in conns[1:]]
     other = await node.connect()
     await other.call("PING")  # the earlier commands have arrived
+
     before = node.store.revision
     node.store.gate.set()
+
     assert sorted(await asyncio.gather(first, *rest)) == list(range(1, 21))
     assert node.value(b"n") == b"20"
     assert node.store.revision <= before + 3
@@ -104,7 +113,8 @@ async def test_failed_comparison_is_retried_and_unknown_outcome_is_not(
 ) -> None:
     conn = await node.connect()
     await conn.call("SET", "n", 1)
-    store, apply = node.store, node.store.apply_submitted
+    store = node.store
+    apply = node.store.apply_submitted
 
     def interfere(op: commands.Op) -> Any:
         store.apply_submitted = apply  # type: ignore[method-assign]
@@ -134,18 +144,23 @@ async def test_time_to_live_is_a_deadline_in_milliseconds(node: RedisFixture) ->
     assert await conn.call("TTL", "k") == 100
     assert await conn.call("PTTL", "k") == 100_000
     assert not len(node.store.machine.leases)
+
     node.store.now_ms += 1_234
     assert await conn.call("SET", "k", "w", "KEEPTTL") == b"OK"
     assert await conn.call("APPEND", "k", "x") == 2
     assert await conn.call("PTTL", "k") == 98_766
+
     assert await conn.call("EXPIRE", "k", 7) == 1
     assert await conn.call("TTL", "k") == 7
+
     assert await conn.call("PERSIST", "k") == 1
     assert await conn.call("PERSIST", "k") == 0
     assert [await conn.call("TTL", "k"), await conn.call("TTL", "absent")] == [-1, -2]
+
     assert await conn.call("SETEX", "k", 5, "v") == b"OK"
     assert await conn.call("PSETEX", "k", 20, "v") == b"OK"
     assert await conn.call("PTTL", "k") == 20
+
     assert await conn.call("EXPIRE", "k", 0) == 1
     assert await conn.call("EXISTS", "k") == 0
     assert await conn.call("EXPIRE", "k", 10) == 0
@@ -159,11 +174,14 @@ async def test_expire_honours_its_options(node: RedisFixture) -> None:
     assert await conn.call("PEXPIRE", "k", 20_000, "NX") == 0
     assert await conn.call("PEXPIRE", "k", 20_000, "XX") == 1
     assert await conn.call("TTL", "k") == 20
+
     assert [await conn.call("EXPIRE", "k", *rest) for rest in ((20, "GT"), (20, "LT"), (9, "gt"))] == [0, 0, 0]
     assert [await conn.call("EXPIRE", "k", *rest) for rest in ((30, "GT"), (10, "XX", "LT"))] == [1, 1]
     assert await conn.call("TTL", "k") == 10
+
     await conn.call("PERSIST", "k")
     assert [await conn.call("EXPIRE", "k", 10, each) for each in ("GT", "LT")] == [0, 1]
+
     assert "not compatible" in error_text(await conn.call("EXPIRE", "k", 10, "GT", "LT"))
     assert "not compatible" in error_text(await conn.call("EXPIRE", "k", 10, "NX", "GT"))
     assert error_text(await conn.call("EXPIRE", "k", 10, "soon")) == "ERR Unsupported option soon"
@@ -172,10 +190,12 @@ async def test_expire_honours_its_options(node: RedisFixture) -> None:
 
 @pytest.mark.parametrize("node", [1], indirect=True)
 async def test_ttl_uses_a_lease_while_a_member_runs_an_older_version(node: RedisFixture) -> None:
-    leases, conn = node.store.machine.leases, await node.connect()
+    leases = node.store.machine.leases
+    conn = await node.connect()
     for number in range(5):
         await conn.call("SET", "k", number, "PX", 20)
     assert await conn.call("PTTL", "k") == limits.LEASE_TTL_MS_MIN
+
     assert await conn.call("SET", "k", "other", "NX", "EX", 100) is None
     for _ in range(100):  # the previous leases are revoked in the background
         if len(leases) == 1:
@@ -183,6 +203,7 @@ async def test_ttl_uses_a_lease_while_a_member_runs_an_older_version(node: Redis
         await conn.call("PING")
     assert [leases.keys(lease) for lease in leases] == [[b"k"]]
     assert node.value(b"k") == b"4"
+
     await conn.call("RPUSH", "list", "x")
     assert await conn.call("PEXPIRE", "list", 20, "LT") == 1
     assert await conn.call("PTTL", "list") == limits.LEASE_TTL_MS_MIN
@@ -194,6 +215,7 @@ async def test_transaction_sees_ttl_changes_made_by_its_earlier_commands(node: R
     await conn.call("RPUSH", "list", "x")
     await conn.call("PEXPIRE", "list", 7_000)
     node.store.now_ms += 1_000
+
     await conn.call("MULTI")
     for command in (
         "RENAME string s",
@@ -211,9 +233,10 @@ async def test_transaction_sees_ttl_changes_made_by_its_earlier_commands(node: R
 
 async def test_foreign_lease_is_reported_and_left_alone(node: RedisFixture) -> None:
     lease = node.store.apply(commands.grant(60_000)).revision
-    node.store.apply(commands.put(b"k", b"v", None, None, lease))
+    node.store.apply(commands.put(b"k", b"v", lease=lease))
     conn = await node.connect()
     assert await conn.call("TTL", "k") == 60
+
     assert await conn.call("EXPIRE", "k", 5) == 1
     await conn.call("SET", "k", "w")
     await conn.call("PING")
@@ -228,25 +251,32 @@ async def test_scan_sees_every_key_once_from_any_connection(node: RedisFixture) 
     names = {b"key:%d" % number for number in range(57)}
     for name in names | {b"other"}:
         await conns[0].call("SET", name, 1)
+
     found: list[bytes] = []
-    cursor, turn = b"0", 0
+    cursor = b"0"
+    turn = 0
     while True:
         cursor, page = await conns[turn % 2].call("SCAN", cursor, "MATCH", "key:*", "COUNT", 5)
         found += page
         turn += 1
         if cursor == b"0":
             break
+
     assert turn > 5
     assert sorted(found) == sorted(names)
+
     assert await conns[0].call("SCAN", 0, "TYPE", "list", "COUNT", 10_000) == [b"0", []]
     assert set(await conns[0].call("KEYS", "*")) == names | {b"other"}
     assert await conns[0].call("KEYS", "key:1?") == [b"key:1%d" % number for number in range(10)]
     assert await conns[0].call("DBSIZE") == 58
+
     assert "did not issue it" in error_text(await conns[0].call("SCAN", 12345))
     assert error_text(await conns[0].call("SCAN", 0, "COUNT", 0)) == "ERR syntax error"
 
 
-@pytest.mark.parametrize("command", [("KEYS", "*[ab]*"), ("SCAN", 0, "MATCH", "*[ab]*", "COUNT", 2_000)])
+@pytest.mark.parametrize(
+    "command", [("KEYS", "*[ab]*"), ("SCAN", 0, "MATCH", "*[ab]*", "COUNT", 2_000)], ids=["KEYS", "SCAN"]
+)
 async def test_others_are_served_while_many_keys_are_matched(
     node: RedisFixture, monkeypatch: pytest.MonkeyPatch, command: tuple[Any, ...]
 ) -> None:
@@ -254,11 +284,14 @@ async def test_others_are_served_while_many_keys_are_matched(
         node.store.apply(commands.put(b"a%d" % number, b""))
     monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 1)
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 4)
-    conn, other = await node.connect(), await node.connect()
+    conn = await node.connect()
+    other = await node.connect()
+
     matching = asyncio.create_task(conn.call(*command))
     await other.call("SET", "k", 1)
     assert await other.call("GET", "k") == b"1"
     assert not matching.done()
+
     found = await matching
     assert len(found[1] if command[0] == "SCAN" else found) == 2_000
 
@@ -271,6 +304,7 @@ async def test_keys_has_more_time_in_a_larger_store_and_reads_no_values(node, mo
     monkeypatch.setattr("kvstore.redis.commands.databases.REDIS_KEYS_PAGE_KEYS_MAX", 10)
     monkeypatch.setattr("kvstore.redis.commands.databases.REDIS_KEYS_EXTRA_PER_KEY_S", 10.0)
     monkeypatch.setattr("kvstore.state.machine.record_of", None)
+
     assert await (await node.connect()).call("KEYS", "*x*") == [b"b" * 300 + b"x", b"bx1", b"bx2"]
 
 
@@ -280,5 +314,6 @@ async def test_pattern_matching_is_bounded(node: RedisFixture, monkeypatch: pyte
     monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 1)
     monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 0.0)
     conn = await node.connect()
+
     assert error_text(await conn.call("KEYS", "*[ab]*")).startswith("TIMEOUT ")
     assert error_text(await conn.call("CONFIG", "GET", *["[a-z]" * 100] * 20)).startswith("TOOLARGE ")

@@ -9,23 +9,24 @@ from tests.support.servers.redis_server import RedisFixture, error_text
 
 
 async def test_key_changes_are_published(node: RedisFixture) -> None:
-    conn, other = await node.connect(), await node.connect()
-    assert await conn.call("SUBSCRIBE", "__keyspace@0__:k", "__keyevent@0__:del") == [
-        b"subscribe",
-        b"__keyspace@0__:k",
-        1,
-    ]
+    conn = await node.connect()
+    other = await node.connect()
+    confirmation = await conn.call("SUBSCRIBE", "__keyspace@0__:k", "__keyevent@0__:del")
+    assert confirmation == [b"subscribe", b"__keyspace@0__:k", 1]
     assert await conn.read() == [b"subscribe", b"__keyevent@0__:del", 2]
+
     await other.call("SET", "k", 1)
     await other.call("SET", "l", 1)
     assert await conn.read() == [b"message", b"__keyspace@0__:k", b"set"]
     assert await conn.call("PING") == [b"pong", b""]
     assert "only (P)SUBSCRIBE" in error_text(await conn.call("GET", "k"))
+
     await other.call("DEL", "k")
     assert sorted([await conn.read(), await conn.read()]) == [
         [b"message", b"__keyevent@0__:del", b"k"],
         [b"message", b"__keyspace@0__:k", b"del"],
     ]
+
     assert await conn.call("UNSUBSCRIBE", "__keyspace@0__:k") == [b"unsubscribe", b"__keyspace@0__:k", 1]
     assert await conn.call("UNSUBSCRIBE") == [b"unsubscribe", b"__keyevent@0__:del", 0]
     assert await conn.call("UNSUBSCRIBE") == [b"unsubscribe", None, 0]
@@ -33,18 +34,18 @@ async def test_key_changes_are_published(node: RedisFixture) -> None:
 
 
 async def test_pattern_subscriptions_and_push_messages_work(node: RedisFixture) -> None:
-    conn, other = await node.connect(), await node.connect()
+    conn = await node.connect()
+    other = await node.connect()
     await conn.call("HELLO", 3)
-    assert await conn.call("PSUBSCRIBE", "__keyspace@0__:user:*", "__key*__:*") == [
-        b"psubscribe",
-        b"__keyspace@0__:user:*",
-        1,
-    ]
+    confirmation = await conn.call("PSUBSCRIBE", "__keyspace@0__:user:*", "__key*__:*")
+    assert confirmation == [b"psubscribe", b"__keyspace@0__:user:*", 1]
     assert (await conn.read())[2] == 2
+
     await other.call("MSET", "user:1", 1, "x", 2)
-    keyspace_pattern, any_event_pattern = b"__keyspace@0__:user:*", b"__key*__:*"
-    found = [await conn.read() for _ in range(5)]
-    assert sorted(found) == sorted(
+    keyspace_pattern = b"__keyspace@0__:user:*"
+    any_event_pattern = b"__key*__:*"
+    messages = [await conn.read() for _ in range(5)]
+    assert sorted(messages) == sorted(
         [
             [b"pmessage", keyspace_pattern, b"__keyspace@0__:user:1", b"set"],
             [b"pmessage", any_event_pattern, b"__keyspace@0__:user:1", b"set"],
@@ -53,6 +54,7 @@ async def test_pattern_subscriptions_and_push_messages_work(node: RedisFixture) 
             [b"pmessage", any_event_pattern, b"__keyevent@0__:set", b"x"],
         ]
     )
+
     assert await conn.call("GET", "x") == b"2"
     assert (await conn.call("PUNSUBSCRIBE"))[0] == b"punsubscribe"
 
@@ -64,21 +66,25 @@ async def test_unsupported_channels_and_too_many_subscriptions_are_refused(node:
     )
     for pattern in ("__keyspace@16__:*", "__keyevent@*__:evicted", "__keyevent@0__:h*", "__keyspace@?__"):
         assert "is not a keyspace channel" in error_text(await conn.call("PSUBSCRIBE", pattern))
+
     names = [f"__keyspace@0__:{number}" for number in range(limits.REDIS_SUBSCRIPTIONS_MAX + 1)]
     assert error_text(await conn.call("SUBSCRIBE", *names)).startswith("TOOLARGE ")
     assert await conn.call("GET", "k") is None
 
 
 async def test_subscriber_that_falls_behind_the_history_is_disconnected(node: RedisFixture) -> None:
-    conn, other = await node.connect(), await node.connect()
+    conn = await node.connect()
+    other = await node.connect()
     await conn.call("SUBSCRIBE", "__keyspace@0__:k")
     (session,) = [each for each in node.server.sessions() if each.subscriptions]
     (connection,) = [each for each in node.server._connections if each.session is session]
+
     connection.pause_writing()
     for number in range(limits.WATCH_QUEUE_CHANGES_MAX + 200):
         other.write("SET", "k", number)
         await other.read()
     node.store.apply(commands.compact(node.store.revision))
+
     with capture_logs() as logs:
         connection.resume_writing()
         assert all(reply == [b"message", b"__keyspace@0__:k", b"set"] for reply in await conn.read_until_closed())
@@ -89,6 +95,7 @@ async def test_subscriptions_end_with_their_connection(node: RedisFixture) -> No
     conn = await node.connect()
     await conn.call("SUBSCRIBE", "__keyspace@0__:k")
     assert len(node.store.watches) == 1
+
     conn.writer.close()
     other = await node.connect()
     while len(node.store.watches):
@@ -107,8 +114,10 @@ async def test_subscriptions_end_with_their_connection(node: RedisFixture) -> No
     ],
 )
 async def test_each_database_has_its_own_channels(node, command, name, channel, message):
-    subscriber, writer = await node.connect(), await node.connect()
+    subscriber = await node.connect()
+    writer = await node.connect()
     await subscriber.call(command, name)
+
     for database, key in ((1, "first"), (12, "k"), (0, "last")):
         await writer.call("SELECT", database)
         await writer.call("SET", key, 1)

@@ -15,7 +15,8 @@ from tests.support.servers.redis_server import RedisFixture, error_text
 async def test_queued_commands_are_applied_at_one_revision(node: RedisFixture) -> None:
     conn = await node.connect()
     await conn.call("SET", "n", 5)
-    before = node.store.revision
+    revision_before = node.store.revision
+
     assert await conn.call("MULTI") == b"OK"
     for words in (
         ("SET", "a", 1),
@@ -32,28 +33,32 @@ async def test_queued_commands_are_applied_at_one_revision(node: RedisFixture) -
         ("PING",),
     ):
         assert await conn.call(*words) == b"QUEUED"
-    *found, failed, _ = await conn.call("EXEC")
-    assert found == [b"OK", 6, b"6", 2, 11, 1, 0, [b"11", None], 1, b"OK"]
+
+    *replies, failed, _ = await conn.call("EXEC")
+    assert replies == [b"OK", 6, b"6", 2, 11, 1, 0, [b"11", None], 1, b"OK"]
     assert error_text(failed) == "ERR value is not an integer or out of range"
-    assert node.store.revision == before + 1
+    assert node.store.revision == revision_before + 1
     assert (node.value(b"a"), node.value(b"n"), node.value(b"text")) == (b"11", None, b"x")
     assert await conn.call("TTL", "text") == 10
 
 
 async def test_exec_aborts_if_a_watched_key_changed(node: RedisFixture) -> None:
-    conn, other = await node.connect(), await node.connect()
+    conn = await node.connect()
+    other = await node.connect()
     assert await conn.call("WATCH", "k", "l") == b"OK"
     await other.call("SET", "l", 1)
     await conn.call("MULTI")
     await conn.call("SET", "k", 2)
     assert await conn.call("EXEC") is None
     assert node.value(b"k") is None
+
     await conn.call("WATCH", "k")
     await other.call("SET", "k", 1)
     assert await conn.call("UNWATCH") == b"OK"
     await conn.call("MULTI")
     await conn.call("SET", "k", 3)
     assert await conn.call("EXEC") == [b"OK"]
+
     await conn.call("WATCH", "k")
     await conn.call("MULTI")
     await conn.call("GET", "k")
@@ -62,7 +67,8 @@ async def test_exec_aborts_if_a_watched_key_changed(node: RedisFixture) -> None:
 
 
 async def test_watched_key_created_and_deleted_counts_as_changed(node: RedisFixture) -> None:
-    conn, other = await node.connect(), await node.connect()
+    conn = await node.connect()
+    other = await node.connect()
     await conn.call("WATCH", "k")
     await other.call("SET", "k", 1)
     await other.call("DEL", "k")
@@ -70,6 +76,7 @@ async def test_watched_key_created_and_deleted_counts_as_changed(node: RedisFixt
     await conn.call("SET", "l", 1)
     assert await conn.call("EXEC") is None
     assert node.value(b"l") is None
+
     await conn.call("WATCH", "k")
     await other.call("SET", "other", 1)
     await conn.call("MULTI")
@@ -83,7 +90,8 @@ async def test_watch_detects_a_key_created_and_deleted_while_this_node_lags(node
     await conn.call("WATCH", "k")
     await conn.call("MULTI")
     await conn.call("SET", "l", 1)
-    store, apply = node.store, node.store.apply_submitted
+    store = node.store
+    apply = node.store.apply_submitted
 
     def interfere(op: commands.Op) -> Any:
         store.apply_submitted = apply  # type: ignore[method-assign]
@@ -122,26 +130,31 @@ async def test_invalid_transactions_are_refused(node: RedisFixture, monkeypatch:
     conn = await node.connect()
     assert error_text(await conn.call("EXEC")) == "ERR EXEC without MULTI"
     assert error_text(await conn.call("DISCARD")) == "ERR DISCARD without MULTI"
+
     await conn.call("MULTI")
     assert error_text(await conn.call("MULTI")) == "ERR MULTI calls can not be nested"
     assert error_text(await conn.call("WATCH", "k")) == "ERR WATCH inside MULTI is not allowed"
     await conn.call("SET", "k", 1)
     assert await conn.call("DISCARD") == b"OK"
     assert node.value(b"k") is None
+
     for words in (("GET",), ("NONSENSE",), ("SUBSCRIBE", "c"), ("GEOPOS", "a"), ("HELLO", 3), ("KV.LEVEL", "all")):
         await conn.call("MULTI")
         await conn.call("SET", "k", 1)
         error_text(await conn.call(*words))
         assert error_text(await conn.call("EXEC")).startswith("EXECABORT ")
+
     await conn.call("MULTI")
     for number in range(limits.REDIS_QUEUED_COMMANDS_MAX):
         assert await conn.call("SET", number, 1) == b"QUEUED"
     assert error_text(await conn.call("SET", "more", 1)).startswith("TOOLARGE ")
     assert error_text(await conn.call("EXEC")).startswith("EXECABORT ")
+
     await conn.call("MULTI")
     for number in range(limits.REDIS_QUEUED_COMMANDS_MAX):
         await conn.call("INCR", number)
     assert error_text(await conn.call("EXEC")).startswith("TOOLARGE ")
     assert node.value(b"1") is None
+
     assert await conn.call("MULTI") == b"OK"
     assert await conn.call("EXEC") == []

@@ -89,6 +89,7 @@ async def test_script_cannot_catch_the_refusal_and_other_clients_are_unaffected(
     pytest.importorskip("lupa")
     script = "redis.call('lpush', KEYS[1], 'x') for i = 1, ARGV[1] do redis.pcall('lrem', KEYS[1], 1, 'absent') end"
     clients = [await server.connect() for _ in range(4)]
+
     calls = (client("EVAL", script, 1, "list", count) for client, count in zip(clients, (5, 20, 5, 5), strict=True))
     replies = await asyncio.gather(*calls)
     assert replies.pop(1).startswith(TOO_MUCH_WORK)
@@ -97,11 +98,13 @@ async def test_script_cannot_catch_the_refusal_and_other_clients_are_unaffected(
 
 @pytest.mark.parametrize(("searches", "status"), [(64, APPLIED), (100, TOO_LARGE)])
 def test_the_state_machine_enforces_the_documented_bound(searches, status):
-    machine, queue = new_machine(), List()
+    machine = new_machine()
+    queue = List()
     queue.elements.extend([b"job"] * 100_000)
     machine.collections.store(b"q", queue)
-    op = commands.atomic_batch((), [steps.ListRemove((b"q",), 1, b"job")] * searches)
-    (result,) = machine.apply(
-        machine.applied_index + 1, 1, commands.decode(commands.encode([op], Stamp(1, 0, "n1", 0)))
-    )
+
+    op = commands.atomic_batch((), [steps.ListRemove((b"q",), count=1, element=b"job")] * searches)
+    entry = commands.encode([op], Stamp(ms=1, counter=0, node="n1", sequence=0))
+    (result,) = machine.apply(machine.applied_index + 1, 1, commands.decode(entry))
+
     assert (result.status, len(queue)) == (status, 100_000 - searches * (status == APPLIED))
