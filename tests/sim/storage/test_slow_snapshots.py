@@ -55,6 +55,20 @@ def cluster():
 
 
 @pytest.fixture
+def new_client(cluster):
+    """Makes clients, and closes them before their cluster."""
+    clients = []
+
+    def make(nodes, **options):
+        clients.append(cluster.hosts.client(nodes, **options))
+        return clients[-1]
+
+    yield make
+    for client in clients:
+        cluster.run(client.close())
+
+
+@pytest.fixture
 def node_with_worker():
     yield from cluster_with_workers(("n1",), settings=SETTINGS)
 
@@ -104,10 +118,10 @@ def test_backup_outlasts_its_timeout_while_the_snapshot_makes_progress(node_with
 
 
 @pytest.mark.parametrize("timeout_s", long_except([1, 30], [1]))
-def test_client_gets_its_backup_for_one_snapshot(cluster, monkeypatch, timeout_s):
+def test_client_gets_its_backup_for_one_snapshot(cluster, new_client, monkeypatch, timeout_s):
     monkeypatch.setattr("kvstore.client._calls.admin._BEGIN_S_MIN", timeout_s)
     slow_down(cluster, snapshot_s=2 * timeout_s)
-    client = cluster.hosts.client(NODES, timeout_s=1)
+    client = new_client(NODES, timeout_s=1)
     assert run_under_writes(cluster, client.backup(io.BytesIO())) > STATE_BYTES
     assert snapshots_taken(cluster) == 1
 
@@ -116,10 +130,10 @@ def test_client_gets_its_backup_for_one_snapshot(cluster, monkeypatch, timeout_s
 @pytest.mark.parametrize("fault", ["frozen", "hung disk"])
 @pytest.mark.parametrize("after_s", [1, 25])
 @pytest.mark.parametrize("timeout_s", [None, 3_600])
-def test_client_leaves_a_node_whose_snapshot_stops(cluster, fault, after_s, timeout_s):
+def test_client_leaves_a_node_whose_snapshot_stops(cluster, new_client, fault, after_s, timeout_s):
     leader, first, _ = leader_and_followers(cluster)
     cluster.disk_bytes_per_s[first] = STATE_BYTES / 60
-    backup = cluster.loop.create_task(cluster.hosts.client([first, leader]).backup(io.BytesIO(), timeout_s=timeout_s))
+    backup = cluster.loop.create_task(new_client([first, leader]).backup(io.BytesIO(), timeout_s=timeout_s))
     cluster.run_for(after_s)
     assert not backup.done()
 
@@ -131,10 +145,10 @@ def test_client_leaves_a_node_whose_snapshot_stops(cluster, fault, after_s, time
 
 
 @pytest.mark.long
-def test_client_with_a_long_timeout_leaves_a_node_that_freezes_while_it_sends(cluster):
+def test_client_with_a_long_timeout_leaves_a_node_that_freezes_while_it_sends(cluster, new_client):
     leader, first, _ = leader_and_followers(cluster)
     file = io.BytesIO()
-    backup = cluster.loop.create_task(cluster.hosts.client([first, leader]).backup(file, timeout_s=3_600))
+    backup = cluster.loop.create_task(new_client([first, leader]).backup(file, timeout_s=3_600))
     while not file.tell() and not backup.done():
         cluster.run_for(0.005)
     assert file.tell() < STATE_BYTES / 2
@@ -144,16 +158,16 @@ def test_client_with_a_long_timeout_leaves_a_node_that_freezes_while_it_sends(cl
 
 
 @pytest.mark.long
-def test_client_with_a_long_timeout_stays_with_a_node_that_makes_progress(cluster):
+def test_client_with_a_long_timeout_stays_with_a_node_that_makes_progress(cluster, new_client):
     slow_down(cluster, snapshot_s=70)
-    assert cluster.run(cluster.hosts.client(NODES).backup(io.BytesIO(), timeout_s=3_600), timeout_s=100) > STATE_BYTES
+    assert cluster.run(new_client(NODES).backup(io.BytesIO(), timeout_s=3_600), timeout_s=100) > STATE_BYTES
     assert snapshots_taken(cluster) == 1
 
 
-def test_cancelled_requests_do_not_count_toward_the_limit_of_backups(cluster):
+def test_cancelled_requests_do_not_count_toward_the_limit_of_backups(cluster, new_client):
     name = cluster.leader()
     slow_down(cluster, snapshot_s=10)
-    client = cluster.hosts.client([name])
+    client = new_client([name])
     requests = [cluster.loop.create_task(client.backup(io.BytesIO())) for _ in range(limits.BACKUPS_MAX)]
     cluster.run_for(0.2)
     assert running(cluster, name).backups._open == limits.BACKUPS_MAX
