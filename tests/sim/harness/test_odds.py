@@ -5,6 +5,7 @@ Each subset of failed nodes gives the predicted result, and faulty stores are de
 
 import itertools
 import json
+import shlex
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -83,7 +84,7 @@ def test_command_resumes_and_reports_how_to_reproduce_the_run(tmp_path: Path) ->
     assert [(each["n"], each["seconds"], each["wrong"]) for each in report["over_time"]] == [(1, 60, []), (2, 60, [])]
     assert report["command"] == (
         "kv chaos odds --nodes 1,2 --p 0.1,0.5 --trials 3 --jobs 1 --over-time 60 --mttf 5 --mttr 5 --simulate "
-        f"--out {tmp_path}"
+        f"--out {shlex.quote(str(tmp_path))}"
     )
     assert {"odds.html", "odds.svg"} <= {path.name for path in tmp_path.iterdir()}
 

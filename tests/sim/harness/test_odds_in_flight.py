@@ -88,7 +88,8 @@ def test_failures_during_a_slow_election_are_only_counted(monkeypatch):
 
 @pytest.mark.long
 def test_the_command_reports_the_count_and_names_its_report(tmp_path):
-    done = CliRunner().invoke(cli, f"chaos odds --simulate --nodes 3 --jobs 1 --out {tmp_path}", standalone_mode=False)
+    arguments = ["chaos", "odds", "--simulate", "--nodes", "3", "--jobs", "1", "--out", str(tmp_path)]
+    done = CliRunner().invoke(cli, arguments, standalone_mode=False)
 
     count = InFlightCount(**json.loads((tmp_path / "odds.json").read_text())["in_flight"])
     assert count.writes >= 6 * 8
