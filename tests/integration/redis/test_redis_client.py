@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import socket
 
 import pytest
 
@@ -61,8 +62,12 @@ async def test_timed_out_read_has_no_outcome() -> None:
 
 
 async def test_nothing_is_sent_when_no_server_listens() -> None:
-    async with RedisClient("127.0.0.1:1") as client:
-        assert [type(each) for each in await client.request(SET, SET, timeout_s=5)] == [CannotConnect] * 2
+    with socket.socket() as not_listening:
+        not_listening.bind(("127.0.0.1", 0))
+        host, port = not_listening.getsockname()
+
+        async with RedisClient(f"{host}:{port}") as client:
+            assert [type(each) for each in await client.request(SET, SET, timeout_s=5)] == [CannotConnect] * 2
 
 
 async def test_every_connection_starts_with_its_setup_commands() -> None:
