@@ -111,12 +111,18 @@ async def test_large_replies_encoded_in_slices_equal_unsliced_ones(server, redis
 async def test_large_reply_is_consistent_despite_writes_between_slices(server, redis, small_slices):
     await redis("RPUSH", "list", *ELEMENTS * 5)
     writer = await server.connect()
+    await writer("PING")  # the server has accepted the connection
     redis.write("LRANGE list 0 -1")
     while not server.store.budget.usage()["responses"]:
         await asyncio.sleep(0)
 
-    assert await writer("LTRIM list 0 0") == "OK"
+    # The write bypasses its socket, which could delay it beyond the last slice.
+    server.server_side(writer).data_received(b"LTRIM list 0 0\r\n")
+    while len(server.store.machine.collections.get(b"list")) > 1:
+        await asyncio.sleep(0)
+
     assert server.store.budget.usage()["responses"]
+    assert await writer.read() == "OK"
     assert await redis.read() == ELEMENTS * 5
 
 

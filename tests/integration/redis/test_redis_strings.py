@@ -4,6 +4,7 @@ import asyncio
 from typing import Any
 
 import pytest
+from hiredis import pack_command
 
 from kvstore import limits
 from kvstore.errors import DeadlineExceeded
@@ -96,8 +97,7 @@ async def test_concurrent_calls_on_one_key_are_written_together(node: RedisFixtu
     await node.store.entered.wait()
 
     rest = [asyncio.create_task(conn.call("INCR", "n")) for conn in conns[1:]]
-    other = await node.connect()
-    await other.call("PING")  # the earlier commands have arrived
+    await eventually(lambda: sum(each.last_command == "incr" for each in node.server.sessions()) == len(conns))
 
     before = node.store.revision
     node.store.gate.set()
@@ -286,13 +286,23 @@ async def test_others_are_served_while_many_keys_are_matched(
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 4)
     conn = await node.connect()
     other = await node.connect()
+    await eventually(lambda: len(node.server.sessions()) == 2)
+    matching = node.server_side(conn)
+    serving = node.server_side(other)
 
-    matching = asyncio.create_task(conn.call(*command))
-    await other.call("SET", "k", 1)
-    assert await other.call("GET", "k") == b"1"
-    assert not matching.done()
+    # The commands bypass their sockets, whose delays would decide which client is done first.
+    matching.data_received(pack_command(command))
+    serving.data_received(b"SET k 1\r\nGET k\r\n")
+    while not serving.idle:
+        await asyncio.sleep(0)
+    for _ in range(20):  # more turns than a listing needs that does not yield
+        await asyncio.sleep(0)
 
-    found = await matching
+    assert node.value(b"k") == b"1"
+    assert not matching.idle
+    assert [await other.read(), await other.read()] == [b"OK", b"1"]
+
+    found = await conn.read()
     assert len(found[1] if command[0] == "SCAN" else found) == 2_000
 
 
