@@ -79,7 +79,7 @@ def hints_forgotten():
     long_after(
         2,
         [
-            (no_step_down, "0 hung, 01 cut", "level quorum was not served"),
+            (no_step_down, "0 full", "level quorum was not served"),
             (ready_on_contact, "1 full", "F1 is ready, but answers no read"),
             (never_ready_again, "01 cut", "has not recovered"),
             (never_ready_again, "0 hung, 01 cut", "F1 answers reads, but is not ready"),
