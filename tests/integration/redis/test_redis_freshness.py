@@ -154,6 +154,7 @@ async def test_reads_share_no_read_index_across_another_command(server, redis, b
 
 @needs_lua
 async def test_a_script_that_only_reads_runs_once_if_its_keys_are_fresh(server, redis):
+    server.store.now_ms = 60_000
     await redis("SET k 1 PX 5000")
     lag_behind(server.store, b"other")
     interpreter = server.server._services.lua

@@ -9,6 +9,7 @@ from kvstore.errors import MembersUnreachable, StorageFull, StreamFull, UpgradeI
 from kvstore.model import commands, steps
 from kvstore.model.settings import database_bytes_max
 from kvstore.redis.deadline import Deadline
+from kvstore.state.effects import work
 from tests.support.servers.redis_server import TextRedisFixture, send_as_group
 
 pytest.importorskip("lupa")
@@ -182,3 +183,30 @@ async def test_scripts_of_a_split_group_queue_for_a_bounded_time(server, redis, 
     assert await first.read() == 1
     assert "OVERLOADED" in await second.read()
     assert await redis("GET count") == "1"
+
+
+async def test_consumers_of_a_full_store_still_share_a_commit(server, redis):
+    await redis("RPUSH k a b")
+    server.store.data_bytes_max = 1
+    server.store.calls.clear()
+
+    assert await run_group(server, ["return redis.call('LPOP', 'k')"] * 2) == ["a", "b"]
+    assert write_count(server) == 1
+
+
+async def test_script_that_hangs_after_an_error_does_not_share_the_bound_on_work(server, redis, monkeypatch):
+    await redis("RPUSH", "k", *range(1_000))
+    monkeypatch.setattr(limits, "ATOMIC_BATCH_WORK_UNITS_MAX", 10 * work.CHANGE_COST)
+    search = """redis.call('LPOS', 'k', 'absent')
+        local length = redis.pcall('LLEN', 'k')
+        while type(length) == 'table' do end
+        return length"""
+
+    assert await run_group(server, [search] * 2) == [1_000] * 2
+
+
+async def test_script_is_refused_if_its_key_stays_locked(server, redis, monkeypatch):
+    monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 0.01)
+
+    async with server.server._services.executor.key_locks.hold([b"k"]):
+        assert "CONTENDED" in await redis("EVAL", COUNT, 1, "k")
