@@ -41,8 +41,9 @@ def steady_cluster(kv_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch) 
 
 @pytest.fixture(scope="session")
 def etcd_clients() -> Iterator[EtcdClientPrograms]:
-    """The third-party etcd clients, installed once in a folder that every user can read (pytest's own are private). To
-    reuse them in the next run, name a folder in KV_TEST_ETCD_CLIENTS.
+    """The third-party etcd clients, installed once in a folder that every user can read (pytest's own are private).
+
+    To reuse them in the next run, name a folder in KV_TEST_ETCD_CLIENTS.
     """
     kept = os.environ.get("KV_TEST_ETCD_CLIENTS")
     path = Path(kept) if kept else _make_world_readable_dir()

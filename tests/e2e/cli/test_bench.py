@@ -19,7 +19,7 @@ from tests.support.steady import STEADY
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory: Path = tmp_path_factory.mktemp("bench") / "kv"
-    cluster = bring_up(directory, 3, env=STEADY, redis=True, etcd=True)
+    cluster = bring_up(directory, nodes=3, env=STEADY, redis=True, etcd=True)
     yield cluster
     cluster.down()
 
@@ -32,12 +32,14 @@ def run_bench(cluster: Cluster, *arguments: str) -> Any:
         *("--etcd-endpoints", ",".join(node.etcd or "" for node in cluster.topology.nodes)),
     )
     assert done.returncode == 0, done.stderr
+
     report = json.loads(done.stdout)
     assert report["errors"] == []
     assert report["operations"] > 0
     # The leader may change during the run.
     assert report["nodes"] == 3
     assert report["leader"] in cluster.topology.names
+
     # Deletes at level one are acknowledged before they are applied.
     deadline = time.monotonic() + 20
     with Client(cluster.endpoints, timeout_s=20) as client:

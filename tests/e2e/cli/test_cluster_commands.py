@@ -34,13 +34,16 @@ def cluster_dir(tmp_path: Path) -> Iterator[Path]:
 
 def test_cluster_up_prints_one_json_line_when_every_node_is_ready(cluster_dir: Path) -> None:
     done = kv("cluster", "up", "--nodes", "3", "--dir", str(cluster_dir), "-o", "json")
+
     assert done.returncode == 0, done.stderr
     assert "n3 is ready" in done.stderr
+
     document = json.loads(done.stdout)
     assert list(document) == ["dir", "cluster_id", "endpoints", "nodes"]
     assert document["dir"] == str(cluster_dir)
     assert document["cluster_id"]
     assert document["endpoints"] == [node["http"] for node in document["nodes"]]
+
     for number, node in enumerate(document["nodes"], start=1):
         assert list(node) == ["name", "http", "peer", "pid", "data_dir"]
         assert node["name"] == f"n{number}"
@@ -71,17 +74,21 @@ def test_paused_node_is_reported_and_resumes(shared_cluster_dir: Path) -> None:
     assert [(node["name"], node["state"]) for node in paused] == [("n1", "paused")]
     shown = kv_json("cluster", "status", "--dir", str(shared_cluster_dir))["nodes"][0]
     assert (shown["state"], shown["role"]) == ("paused", None)
+
     assert kv_json("cluster", "resume", "n1", "--dir", str(shared_cluster_dir))["nodes"][0]["state"] == "running"
+
     # Leave a converged cluster for the next test.
     asyncio.run(wait_converged(Cluster.open(shared_cluster_dir)))
 
 
 def test_up_restarts_only_the_killed_node(shared_cluster_dir: Path) -> None:
     before = kv_json("cluster", "up", "--dir", str(shared_cluster_dir))
+
     done = kv("cluster", "kill", "leader", "--dir", str(shared_cluster_dir), "-o", "json")
     killed = json.loads(done.stdout)["nodes"][0]
     assert done.stderr == f"kv: killed the leader, {killed['name']}, with SIGKILL\n"
     assert (killed["state"], killed["pid"]) == ("dead", None)
+
     after = kv_json("cluster", "up", "--dir", str(shared_cluster_dir))
     assert after["cluster_id"] == before["cluster_id"]
     for old, new in zip(before["nodes"], after["nodes"], strict=True):
@@ -99,6 +106,7 @@ def test_restart_gives_a_node_a_new_process(shared_cluster_dir: Path) -> None:
 def test_down_keeps_the_data_and_purge_deletes_it(cluster_dir: Path) -> None:
     endpoint = kv_json("cluster", "up", "--nodes", "1", "--dir", str(cluster_dir))["endpoints"][0]
     assert kv("put", "k", "kept", "--endpoints", endpoint).returncode == 0
+
     kept = f"the data is kept in {cluster_dir}: kv cluster up --dir {cluster_dir} starts it again"
     for expected in ("stopped", "was not running"):
         done = kv("cluster", "down", "--dir", str(cluster_dir), "-o", "json")
@@ -106,11 +114,14 @@ def test_down_keeps_the_data_and_purge_deletes_it(cluster_dir: Path) -> None:
         assert (done.returncode, json.loads(done.stdout)) == (0, document)
         assert done.stderr == f"kv: {expected}; {kept}\n"
     assert "is not running: kv cluster up --dir" in kv("get", "k", "--endpoints", endpoint).stderr
+
     assert kv_json("cluster", "up", "--dir", str(cluster_dir))["endpoints"] == [endpoint]
     assert kv("get", "k", "--endpoints", endpoint).stdout.strip() == "kept"
+
     purged = kv("cluster", "down", "--purge", "--dir", str(cluster_dir))
     assert (purged.returncode, purged.stderr) == (0, f"kv: stopped; the data in {cluster_dir} is deleted\n")
     assert not cluster_dir.exists()
+
     gone = kv("cluster", "down", "--purge", "--dir", str(cluster_dir))
     assert (gone.returncode, gone.stdout) == (2, "")
     assert f"{cluster_dir} holds no cluster" in gone.stderr
@@ -122,6 +133,7 @@ def test_down_keeps_the_data_and_purge_deletes_it(cluster_dir: Path) -> None:
 def test_no_leader_in_time_is_exit_code_4(cluster_dir: Path) -> None:
     assert kv("cluster", "up", "--dir", str(cluster_dir)).returncode == 0
     assert kv("cluster", "kill", "n1", "n2", "n3", "--dir", str(cluster_dir)).returncode == 0
+
     late = kv("cluster", "restart", "n1", "--wait", "1", "--dir", str(cluster_dir))
     assert (late.returncode, late.stdout) == (4, "")
     assert "n1" in late.stderr
@@ -137,6 +149,7 @@ def test_no_leader_in_time_is_exit_code_4(cluster_dir: Path) -> None:
         (["up", "--nodes", "0", "--dir", "{}/new"], "from 1 to 15"),
         (["kill", "--dir", "{}"], "NODE"),
     ],
+    ids=["no cluster", "unknown node", "other size", "too many nodes", "zero nodes", "no node named"],
 )
 def test_invalid_command_exits_with_2_and_a_reason(
     shared_cluster_dir: Path, arguments: list[str], message: str

@@ -45,6 +45,7 @@ def test_data_commands_work_against_a_cluster(
         f"{first + 2}\tput\towner\tme and you",
         f"{first + 3}\tput\tleased\tv",
     ]
+
     kv("compact", str(first + 2))
     kv("get", "color", "--revision", str(first), code=7)
     kv("watch", "color", "--from", "1", code=7)
@@ -53,10 +54,12 @@ def test_data_commands_work_against_a_cluster(
     assert watcher.stderr is not None
     assert watcher.stdout is not None
     assert "watching from revision" in watcher.stderr.readline()
+
     cluster.kill(cluster.wait_leader())
     kv("put", "w/1", "x")
     event = json.loads(watcher.stdout.readline())
     assert (event["event"], event["key"], event["value_base64"]) == ("put", "w/1", "eA==")
+
     watcher.send_signal(signal.SIGINT)
     assert watcher.wait(20) == 130
     watcher.communicate()
@@ -71,6 +74,7 @@ def test_lock_and_elect_run_commands_and_handle_signals(
     token, key = kv("lock", "l", "--wait", "0", "--", sys.executable, "-c", script, code=7).split()
     assert int(token) > 0
     assert key.startswith("l/")
+
     kv("lock", "l", code=2)
     kv("lock", "l", "--", "/nonexistent/program", code=127)  # as in a shell: not the program's own failure
     kv("lock", "l", "--", "/", code=126)
@@ -81,11 +85,13 @@ def test_lock_and_elect_run_commands_and_handle_signals(
     kv("lock", "l", "--wait", "0.2", "--", "true", code=4)
     holder = f"held by pid {lock_holder.pid} on {socket.gethostname()} (token "
     assert f"the lock is {holder}" in kv.output[-1].decode()
+
     lock_waiter = kv.start("lock", "l", "--", "echo", "mine")
     assert lock_waiter.stderr is not None
     assert holder in lock_waiter.stderr.readline()
     lock_waiter.terminate()
     lock_waiter.communicate(timeout=20)
+
     (lease,) = kv("lease", "list").split()
     kv("lease", "revoke", lease)
     _, stderr = lock_holder.communicate(timeout=30)
@@ -96,12 +102,11 @@ def test_lock_and_elect_run_commands_and_handle_signals(
     lock_holder = kv.start("lock", "l", "--ttl", "60", "--", "sh", "-c", script)
     assert lock_holder.stdout is not None
     assert lock_holder.stdout.readline() == "held\n"
+
     lock_holder.terminate()
     stdout, _ = lock_holder.communicate(timeout=20)
-    assert (lock_holder.returncode, stdout) == (
-        9,
-        "ended\n",
-    )  # the command got the signal, and its exit code is passed on
+    # The command got the signal, and its exit code is passed on.
+    assert (lock_holder.returncode, stdout) == (9, "ended\n")
     kv("lock", "l", "--wait", "5", "--", "true")  # the lock was released before its lease expired
 
     leader = kv.start("elect", "e", "me")
@@ -110,11 +115,14 @@ def test_lock_and_elect_run_commands_and_handle_signals(
     observer = kv.start("elect", "e", "--listen")
     assert observer.stdout is not None
     assert observer.stdout.readline().endswith("\tme\n")
+
     leader.send_signal(signal.SIGTERM)
     assert leader.wait(20) == 130
     assert observer.stdout.readline() == "no leader\n"
+
     observer.send_signal(signal.SIGINT)
     assert observer.wait(20) == 130
-    for each in (leader, observer):
-        each.communicate()
+    for process in (leader, observer):
+        process.communicate()
+
     assert kv("elect", "e", "other", "--", "sh", "-c", "exit 3", code=3) == ""

@@ -51,6 +51,7 @@ def test_a_command_of_the_platform_says_what_is_missing(no_platform: dict[str, s
 @pytest.mark.long
 def test_bundles_have_the_other_packages(no_platform: dict[str, str], tmp_path: Path) -> None:
     run_commands(["kv cluster init 127.0.0.1"], tmp_path, variables=no_platform)
+
     with zipfile.ZipFile(next(tmp_path.glob("kv-production/*.pyz"))) as bundle:
         bundle.extractall(tmp_path / "bundle")
     with zipfile.ZipFile(next(tmp_path.rglob("kvstore-*.whl"))) as wheel:
@@ -66,6 +67,7 @@ def test_streams_and_the_doctor_work(no_platform: dict[str, str], tmp_path: Path
         "kv put fleet/status/host {} && kv doctor",  # as if an agent ran on another machine
         "kv cluster down --purge",
     ]
+
     _, streams, diagnosis, _ = run_commands(commands, tmp_path, variables=no_platform)
     assert "orders" in streams
     assert "fine" in diagnosis
@@ -81,6 +83,7 @@ def test_the_simulator_runs(no_platform: dict[str, str], tmp_path: Path) -> None
 def test_the_harness_runs_and_skips_only_webhooks(no_platform: dict[str, str], tmp_path: Path) -> None:
     command = "kv chaos run --nodes 3 --workload events --nemesis kill,webhook --time 12 --rate 50 --out run"
     run_commands([command], tmp_path, variables=no_platform)
+
     results = json.loads((tmp_path / "run/results.json").read_text())
     assert results["verdict"] == "passed"
     assert results["skipped"] == [{"fault": "webhook", "why": "kvfleet is not installed"}]

@@ -52,6 +52,7 @@ def test_packages_of_the_go_client_work_as_the_guide_says(kv_cluster: ClusterFac
         install_extra("--etcd-go-client", tools, "go")
     except MissingProgram as missing:
         pytest.skip(str(missing))
+
     env = os.environ | {"GO111MODULE": "off", "GOPATH": str((tools / "gocode").resolve()), "CGO_ENABLED": "0"}
     program = tmp_path / "use_clientv3"
     subprocess.run(
@@ -93,13 +94,15 @@ def test_an_election_has_one_leader_while_nodes_die(
         )
         for at in range(3)
     ]
+
     past_leaders = []
     try:
         # etcdctl exits if its node dies during the write that enters the election: it repeats no write.
         wait_for(
             lambda: len(etcdctl(endpoints, "get", "who/", "--prefix", "--keys-only").stdout.split()) == len(candidates),
-            120,
+            within_s=120,
         )
+
         for node in cluster.topology.nodes:
             value = election_leader(endpoints)
             assert value not in past_leaders  # a leader that has resigned is never elected again
@@ -114,13 +117,14 @@ def test_an_election_has_one_leader_while_nodes_die(
         for candidate in candidates:
             candidate.kill()
             candidate.communicate()
+
     assert sorted(past_leaders) == ["c0", "c1", "c2"]
 
 
 def election_leader(endpoints: list[str]) -> str:
     """The value of the election's leader. Waits for one, since there may briefly be none."""
-    first = ("get", "who/", "--prefix", "--sort-by=CREATE", "--limit=1", "--print-value-only")
-    return wait_for(lambda: etcdctl(endpoints, *first).stdout.strip(), within_s=30)
+    get_oldest = ("get", "who/", "--prefix", "--sort-by=CREATE", "--limit=1", "--print-value-only")
+    return wait_for(lambda: etcdctl(endpoints, *get_oldest).stdout.strip(), within_s=30)
 
 
 def test_keys_are_imported_from_a_running_etcd(
@@ -132,6 +136,7 @@ def test_keys_are_imported_from_a_running_etcd(
         for key, options in (("a/1", []), ("a/2", []), ("leader", ["--lease", lease])):
             assert etcdctl([etcd.address], "put", key, f"of {key}", *options).returncode == 0
         (tmp_path / "keys").write_text(etcdctl([etcd.address], "get", "--prefix", "", "-w", "json").stdout)
+
     done = kv("import", "--skip-leased", str(tmp_path / "keys"), "--endpoints", ",".join(cluster.endpoints))
     assert done.returncode == 0, done.stderr
     assert etcdctl(etcd_endpoints(cluster), "get", "--prefix", "").stdout == "a/1\nof a/1\na/2\nof a/2\n"
@@ -183,6 +188,7 @@ def test_traefik_routes_by_keys_and_follows_a_change(
         put("routers/r/rule", "PathPrefix(`/`)")
         put("routers/r/service", "s")
         put("services/s/loadbalancer/servers/0/url", one)
+
         command = [etcd_clients.traefik, f"--entrypoints.web.address={HOST}:{port}"]
         command += [f"--providers.etcd.endpoints={','.join(endpoints)}"]
         command += ["--global.checknewversion=false", "--global.sendanonymoususage=false"]

@@ -45,7 +45,8 @@ def test_a_watch_misses_nothing_when_its_node_dies(cluster: Cluster) -> None:
     endpoints = etcd_endpoints(cluster)
     watch = start_etcdctl(endpoints, "watch", "w")
     assert watch.stdout is not None
-    lines: list[str] = []
+
+    values: list[str] = []
     for number in range(30):
         if number % 10 == 5:  # kill each node once, so that the watch's node is among them
             name = cluster.topology.names[number // 10]
@@ -55,27 +56,31 @@ def test_a_watch_misses_nothing_when_its_node_dies(cluster: Cluster) -> None:
         if not number:  # give the watch time to start
             time.sleep(0.5)
             run_etcdctl(endpoints, "put", "w", "begun")
-    while not lines or lines[-1] != "29":
+
+    while not values or values[-1] != "29":
         event, key, value = (watch.stdout.readline().strip() for _ in range(3))
         assert (event, key) == ("PUT", "w"), watch.communicate(timeout=10)
-        lines.append(value)
+        values.append(value)
     watch.terminate()
     watch.communicate()
-    assert lines[lines.index("begun") :] == ["begun", *map(str, range(1, 30))]
+    assert values[values.index("begun") :] == ["begun", *map(str, range(1, 30))]
 
 
 def test_lock_has_one_holder_while_nodes_die(cluster: Cluster, tmp_path: Path) -> None:
     """Each holder logs its start and end to one file; the intervals must not overlap."""
-    endpoints, log = etcd_endpoints(cluster), tmp_path / "log"
+    endpoints = etcd_endpoints(cluster)
+    log = tmp_path / "log"
     hold = f"echo in >> {log}; sleep 0.3; echo out >> {log}"
     contenders = [
         start_etcdctl(endpoints[at:] + endpoints[:at], "lock", "--ttl=5", "name", "--", "sh", "-c", hold)
         for at in (0, 1, 2) * 3
     ]
+
     time.sleep(1.0)
     follower = next(name for name in cluster.topology.names if name != cluster.leader())
     assert cluster.kill(follower)
     cluster.restart(follower)
+
     stderr = [process.communicate(timeout=60)[1] for process in contenders]
     lines = log.read_text().split()
     assert lines == ["in", "out"] * (len(lines) // 2)
@@ -91,13 +96,18 @@ def test_etcdctl_manages_users_and_saves_a_backup(cluster: Cluster, tmp_path: Pa
         run_etcdctl(endpoints, "user", "add", user, "--new-user-password=secret of nobody")
     run_etcdctl(endpoints, "user", "grant-role", "alice", "app")
     run_etcdctl(endpoints, "auth", "enable")
-    alice, root = "--user=alice:secret of nobody", "--user=root:secret of nobody"
+
+    alice = "--user=alice:secret of nobody"
+    root = "--user=root:secret of nobody"
     assert run_etcdctl(endpoints, alice, "get", "app/a") == "app/a\n1\n"
     for arguments, reason in (((alice, "get", "b"), "permission denied"), (("get", "app/a"), "user name is empty")):
         process = start_etcdctl(endpoints, *arguments)
         assert reason in process.communicate(timeout=30)[1]
         assert process.returncode == 1
+
     run_etcdctl(endpoints[:1], root, "snapshot", "save", str(tmp_path / "backup"))
-    kv = [str(Path(sys.executable).parent / "kv"), "snapshot", "get", str(tmp_path / "backup"), "app/a"]
-    assert subprocess.run(kv, capture_output=True, check=True, text=True).stdout.strip() == "1"
-    assert " 1 key," in subprocess.run([*kv[:2], "verify", kv[3]], capture_output=True, text=True).stdout
+    snapshot = [str(Path(sys.executable).parent / "kv"), "snapshot"]
+    backup = str(tmp_path / "backup")
+    read = subprocess.run([*snapshot, "get", backup, "app/a"], capture_output=True, check=True, text=True)
+    assert read.stdout.strip() == "1"
+    assert " 1 key," in subprocess.run([*snapshot, "verify", backup], capture_output=True, text=True).stdout

@@ -164,6 +164,7 @@ class Etcdctl:
             timeout=30,
             check=False,
         )
+
         output = done.stdout + re.sub(r'^\{"level".*\n', "", done.stderr, flags=re.M)
         output = output.replace(self._file, "FILE")
         if match := re.search(r"lease ([0-9a-f]{16}) granted", output):
@@ -183,18 +184,20 @@ def test_every_etcdctl_command_matches_etcd(kv_cluster: ClusterFactory, tmp_path
     if program is None or PROGRAM is None:
         pytest.skip("etcdctl is not here: cluster/install-extras.sh")
     (node,) = kv_cluster(1, etcd=True).topology.nodes
+
     differences = []
     with Etcd(tmp_path) as etcd:
-        on_kvstore, on_etcd = (
-            Etcdctl(Path(program), str(node.etcd), tmp_path),
-            Etcdctl(Path(program), etcd.address, tmp_path),
-        )
+        on_kvstore = Etcdctl(Path(program), str(node.etcd), tmp_path)
+        on_etcd = Etcdctl(Path(program), etcd.address, tmp_path)
         for line in COMMANDS_WITH_SAME_OUTPUT:
-            output, expected = on_kvstore(line), on_etcd(line)
+            output = on_kvstore(line)
+            expected = on_etcd(line)
             if output != expected:
                 differences.append(f"{line}\n--- kvstore\n{output}\n--- etcd\n{expected}")
+
         for line, expected in COMMANDS_WITH_OTHER_OUTPUT.items():
             output = on_kvstore(line)
             if not re.fullmatch(expected, output.partition("\nexit code")[0], flags=re.S):
                 differences.append(f"{line}\n--- kvstore\n{output}")
+
     assert not differences, "\n\n".join(differences)

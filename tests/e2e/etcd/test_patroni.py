@@ -19,7 +19,8 @@ from tests.support.programs.patroni import SCOPE, PatroniCluster, Writer, time_u
 
 PATIENCE_S = 120.0
 RECOVERY_S_MAX = 10.0
-USER, USER_PASSWORD = "patroni", "of the store"
+USER = "patroni"
+USER_PASSWORD = "of the store"
 
 
 def enable_auth(cluster: Cluster, directory: Path) -> None:
@@ -53,6 +54,7 @@ def test_primary_failover_loses_no_acknowledged_write(
     enable_auth(cluster, directory)
     assert cluster.tls is not None
     shutil.copy(str(cluster.tls.cacert), directory / "ca.pem")
+
     nodes = cluster.topology.nodes
     etcd = {
         "hosts": [node.etcd for node in nodes],
@@ -84,30 +86,31 @@ def test_primary_failover_loses_no_acknowledged_write(
         assert lab.sql("CREATE TABLE seen (n int)") is not None
         writer.start()
 
-        first = lab.leader()
-        assert first is not None
+        first_primary = lab.leader()
+        assert first_primary is not None
         killed_at = time.monotonic()
-        lab.server(first).kill()
-        timed_wait("another primary", lambda: lab.leader() not in (None, first), killed_at)
+        lab.server(first_primary).kill()
+        timed_wait("another primary", lambda: lab.leader() not in (None, first_primary), killed_at)
         timed_wait("writes again", accepts_writes, killed_at)
-        lab.server(first).start()
+        lab.server(first_primary).start()
         timed_wait("the old one is a replica", lab.is_fully_replicated)
 
         switchover_at = time.monotonic()
-        lab.ctl("switchover", "--leader", str(lab.leader()), "--candidate", first, "--force", SCOPE)
-        timed_wait("switchover", lambda: lab.leader() == first and accepts_writes(), switchover_at)
+        lab.ctl("switchover", "--leader", str(lab.leader()), "--candidate", first_primary, "--force", SCOPE)
+        timed_wait("switchover", lambda: lab.leader() == first_primary and accepts_writes(), switchover_at)
         timed_wait("synchronous again", lab.is_fully_replicated)
 
-        started = lab.sql("SELECT pg_postmaster_start_time()")
+        postgres_started = lab.sql("SELECT pg_postmaster_start_time()")
         cluster.kill(str(cluster.leader()))
-        rows = len(writer.acknowledged)
-        timed_wait("ttl and a half without one store node", lambda: len(writer.acknowledged) > rows + 100)
-        assert (lab.leader(), lab.sql("SELECT pg_postmaster_start_time()")) == (first, started)
+        rows_before = len(writer.acknowledged)
+        timed_wait("ttl and a half without one store node", lambda: len(writer.acknowledged) > rows_before + 100)
+        assert (lab.leader(), lab.sql("SELECT pg_postmaster_start_time()")) == (first_primary, postgres_started)
         cluster.up()
 
         for node in nodes[:2]:
             cluster.kill(node.name)
         timed_wait("no primary without a majority", lambda: not accepts_writes())
+
         for node in nodes[:2]:
             cluster.start(node.name)
         restarted_at = time.monotonic()

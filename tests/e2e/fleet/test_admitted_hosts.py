@@ -21,6 +21,7 @@ async def test_admitted_host_runs_schedules_or_reports_the_missing_permission(st
     endpoints = steady_cluster(1).endpoints
     async with AsyncClient(endpoints) as anonymous:
         await anonymous.enable_auth(PASSWORD)
+
     async with (
         AsyncClient(endpoints, user="root", password=PASSWORD) as root,
         AsyncClient(endpoints, user="agent-h1", password=PASSWORD) as host,
@@ -28,9 +29,12 @@ async def test_admitted_host_runs_schedules_or_reports_the_missing_permission(st
         await access.admit(root, "h1", PASSWORD, controller=controller)
         overdue = Schedule(cron="* * * * *", program=Program(command="true", user=RUN_AS), since_ms=wall_ms() - 60_000)
         await schedules_table(root).put("backup", overdue)
-        scheduler, runner = Scheduler(host, "h1"), ScheduledRuns(host, "h1", lambda: "agent", ("*",), tmp_path, RUN_AS)
+
+        scheduler = Scheduler(host, "h1")
+        runner = ScheduledRuns(host, "h1", lambda: "agent", ("*",), tmp_path, RUN_AS)
         for component in (scheduler, runner):
             await component.start()
+
         try:
             if controller:
                 await eventually(lambda: root.events(SCHEDULES_STREAM))

@@ -23,20 +23,23 @@ def running_pids(host):
 @pytest.mark.parametrize(("version", "commit"), RELEASE_COMMITS.items())
 def test_services_keep_running_while_their_agent_is_upgraded(kv_cluster, tmp_path, version, commit):
     old = unpack_source(commit, tmp_path / "old")
-    host = ProxiedHost(tmp_path, kv_cluster(1).endpoints[0], "")
-    current = host.env["PYTHONPATH"]
+    host = ProxiedHost(tmp_path, kv_cluster(1).endpoints[0], settings="")
+    current_path = host.env["PYTHONPATH"]
     host.env["PYTHONPATH"] = os.pathsep.join(str(old / folder) for folder in (".", "cli", "cluster", "jepsen-like"))
+
     try:
         with running_agent(host):
             assert version in host.kv("--version")
             host.deploy("shop", "replicas = 2\nerrors_max = 5")
-            before = running_pids(host)
+            pids_before = running_pids(host)
+
         old.rename(tmp_path / "replaced")  # an upgrade removes the old modules
-        host.env["PYTHONPATH"] = current
-        with steady_requests(host, "shop", "/", 20) as results, running_agent(host):
+        host.env["PYTHONPATH"] = current_path
+        with steady_requests(host, "shop", "/", per_s=20) as results, running_agent(host):
             wait_for(lambda: "fleet_request_duration_seconds_count" in host.metrics(), within_s=120)
-            assert running_pids(host) == before
+            assert running_pids(host) == pids_before
             host.kv("restart", "shop")
+
         assert {status for _, status, _ in results} == {200}
         assert {instance.rsplit("-", 1)[0] for _, _, instance in results} == {"shop-1", "shop-2"}
     finally:

@@ -51,16 +51,21 @@ def haproxy_with_callers(directory: Path, pki: Pki, without: str) -> Iterator[Pr
 
     Configuration lines that contain `without` are left out.
     """
-    host, (port,) = ProxiedHost(directory, "", ""), free_ports(1)
+    host = ProxiedHost(directory, endpoints="", settings="")
+    (port,) = free_ports(1)
     tls = Certificates(directory, str(pki.node("users.example")[0]), str(pki.ca)).refresh()
     tokens = {hashlib.sha256(f"of-{name}".encode()).hexdigest(): name for name in ("billing", "web")}
     frontend = Frontend(Address("127.0.0.1", host.port), Address("127.0.0.1", host.tls_port), tls=tls, tokens=tokens)
     options = {"users": {"callers": ("billing",)}, "dry": {"callers": (), "callers_dry_run": True}, "open": {}}
     backends = [
-        Backend(name, Route(((f"{name}.example", ""),), **each), Probe("", "", 60)) for name, each in options.items()
+        Backend(name, Route(((f"{name}.example", ""),), **each), Probe(path="", host="", timeout_s=60))
+        for name, each in options.items()
     ]
-    text = render_config(frontend, backends, {name: [Server("127.0.0.1", port, 1, "ready")] for name in options})
-    (directory / "cfg").write_text("".join(line for line in text.splitlines(True) if without not in line))
+    text = render_config(
+        frontend, backends, {name: [Server("127.0.0.1", port, weight=1, state="ready")] for name in options}
+    )
+    (directory / "cfg").write_text("".join(line for line in text.splitlines(keepends=True) if without not in line))
+
     env = {"PORT": str(port), "SERVICE_ID": "users"}
     with (
         subprocess.Popen([sys.executable, "app.py"], cwd=directory, env=env) as application,
@@ -89,9 +94,11 @@ def check_identities(host: ProxiedHost, pki: Pki) -> None:
     assert host.curl("users", "/", *forged)[0] == 403
     for token in ("of-web", "wrong"):
         assert host.curl("users", "/", "-H", f"Authorization: Bearer {token}")[0] == 403
+
     for name in ("users", "open"):
         assert identity(name, "-H", "Authorization: Bearer of-billing") == {"x-service-caller": "billing"}
     assert identity("dry", *forged) == identity("open", *forged) == {}
+
     assert identity("users", *certificate(pki, "billing"), "-H", "Authorization: Bearer own", tls=True) == {
         "x-service-caller": "billing",
         "authorization": "Bearer own",
@@ -102,14 +109,14 @@ def check_identities(host: ProxiedHost, pki: Pki) -> None:
 
 def test_only_allowed_callers_connect_and_services_see_only_their_names(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "pki")
-    with haproxy_with_callers(tmp_path, pki, "nothing is left out") as host:
+    with haproxy_with_callers(tmp_path, pki, without="nothing is left out") as host:
         check_identities(host, pki)
 
 
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_access_check_detects_each_mutant(tmp_path: Path, mutant: str) -> None:
     pki = Pki(tmp_path / "pki")
-    with haproxy_with_callers(tmp_path, pki, MUTANTS[mutant]) as host, pytest.raises(AssertionError):
+    with haproxy_with_callers(tmp_path, pki, without=MUTANTS[mutant]) as host, pytest.raises(AssertionError):
         check_identities(host, pki)
 
 
@@ -128,6 +135,7 @@ def test_firewall_blocks_bypassing_haproxy(world_readable_dir: Path) -> None:
         env = environment() | {"KV_ENDPOINTS": "http://127.0.0.1:8480", "KV_TIMEOUT": "60"}
         cli = sys.executable, "-m", "kvcli"
         web.start("node", *cli, "serve", "--data-dir", "data", "--listen", "127.0.0.1:8480", env=env)
+
         (web.directory / "app.py").write_text(APPLICATION)
         (web.directory / "agent.toml").write_text(
             f'[agent]\naddress = "{web.address}"\nservices = ["*"]\nuser = "root"\nlisten_proxy = "0.0.0.0:80"\n'
@@ -135,6 +143,7 @@ def test_firewall_blocks_bypassing_haproxy(world_readable_dir: Path) -> None:
         )
         agent = web.start("agent", *cli, "agent", "--config", "agent.toml", env=env)
         wait_for(lambda: web.run(*cli, "get", "fleet/status/web", env=env, code=None), within_s=120)
+
         # The application leaves its token where the test can read it.
         billing = 'command = "echo $SERVICE_TOKEN > token; exec sleep 9999"\nstrategy = {min_ready_s = 1}'
         everywhere = 'env = {BIND = "0.0.0.0"}'
@@ -165,6 +174,7 @@ def test_firewall_blocks_bypassing_haproxy(world_readable_dir: Path) -> None:
         wait_for(
             lambda: refused in web.run("curl", "-s", "--noproxy", "*", "http://127.0.0.1:8490/metrics"), within_s=120
         )
+
         other.run("curl", "-s", "-m", "60", "--noproxy", "*", "http://web:8001/", code=7)  # reset, not dropped
         for _ in range(3):  # the later flushes follow a check at once, which is the worst case
             web.run("nft", "flush", "ruleset")
@@ -172,8 +182,10 @@ def test_firewall_blocks_bypassing_haproxy(world_readable_dir: Path) -> None:
             print(f"closed again after {open_s:.2f} s")
             assert open_s <= 5
         assert direct() == [0, 200, 200]
+
         web.run(*cli, "config", "token", "billing", env=env)
         wait_for(lambda: through_haproxy(token) == 403, within_s=120)
+
         token = (web.directory / "token").read_text().strip()
         agent.end(signal.SIGKILL)
         assert (through_haproxy(token), direct()) == (200, [0, 200, 200])
@@ -184,13 +196,16 @@ def test_agent_without_net_admin_refuses_a_restricted_service(world_readable_dir
     if reason := skip_reason() or ("" if shutil.which("nft", path="/usr/sbin:/sbin") else "needs nftables"):
         pytest.skip(reason)
     with Network(world_readable_dir, ["web"]) as hosts:
-        web, cli = hosts["web"], (sys.executable, "-m", "kvcli")
+        web = hosts["web"]
+        cli = (sys.executable, "-m", "kvcli")
         env = environment() | {"KV_ENDPOINTS": "http://127.0.0.1:8480", "KV_TIMEOUT": "60"}
         web.start("node", *cli, "serve", "--data-dir", "data", "--listen", "127.0.0.1:8480", env=env)
+
         (web.directory / "agent.toml").write_text('[agent]\nservices = ["*"]\nuser = "root"\nfirewall = ["10.0.0.9"]\n')
         unprivileged = "setpriv", "--bounding-set=-net_admin", "--inh-caps=-net_admin"
         web.start("agent", *unprivileged, *cli, "agent", "--config", "agent.toml", env=env)
         wait_for(lambda: web.run(*cli, "get", "fleet/status/web", env=env, code=None), within_s=120)
+
         (web.directory / "one.toml").write_text(service_table("users", 'callers = ["billing"]'))
         printed = web.run(*cli, "deploy", "-f", "one.toml", env=env, code=4)
         assert "web cannot close its ports to clients other than its callers: nft fails (it needs root" in printed

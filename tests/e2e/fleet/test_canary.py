@@ -12,7 +12,8 @@ from tests.support.fleet.proxied import ProxiedHost, needs_haproxy, proxied_host
 from tests.support.steady import wait_for
 
 pytestmark = [pytest.mark.long, needs_haproxy]
-CANARY, BLUE_GREEN = (f'strategy_type = "{each}", watch_s = 600' for each in ("canary", "blue_green"))
+CANARY = 'strategy_type = "canary", watch_s = 600'
+BLUE_GREEN = 'strategy_type = "blue_green", watch_s = 600'
 
 
 def request_shares(host: ProxiedHost, results: list[tuple[float, int, str]]) -> dict[str, float]:
@@ -29,21 +30,25 @@ def test_faulty_canary_is_rolled_back_and_good_releases_are_promoted(
 ) -> None:
     with proxied_host(tmp_path, kv_cluster(1).endpoints[0]) as host:
         host.deploy("shop", "replicas = 2", strategy=CANARY)
-        with steady_requests(host, "shop", "/", 200) as results:
+        with steady_requests(host, "shop", "/", per_s=200) as results:
             output = host.deploy("shop", 'replicas = 2\nenv = {FAIL_EVERY = "5"}', strategy=CANARY, code=4)
             assert "rejected by HAProxy on web: " in output
             time.sleep(3)
-        times = [at for at, _, instance in results if instance.startswith("shop-2-")]
-        failed = [code for _, code, _ in results if code != 200]
-        print(f"the canary got requests for {max(times) - min(times):.1f} s; {len(failed)} failed")
-        assert ({*failed}, len(failed) <= 20) == ({500}, True)
 
-        with steady_requests(host, "shop", "/", 200) as results:
+        canary_times = [at for at, _, instance in results if instance.startswith("shop-2-")]
+        failed = [code for _, code, _ in results if code != 200]
+        print(f"the canary got requests for {max(canary_times) - min(canary_times):.1f} s; {len(failed)} failed")
+        assert set(failed) == {500}
+        assert len(failed) <= 20
+
+        with steady_requests(host, "shop", "/", per_s=200) as results:
             host.deploy("shop", "replicas = 2", "--detach", strategy=CANARY)
             assert request_shares(host, results) == pytest.approx({"1": 0.9, "3": 0.1}, abs=0.02)
             assert "success" in host.kv("deploy", "promote", "shop")
+
             host.deploy("shop", 'replicas = 2\nenv = {NEW = "1"}', "--detach", strategy=BLUE_GREEN)
             assert request_shares(host, results) == {"4": 1.0}
             assert "success" in host.kv("deploy", "rollback", "shop")
+
         assert {code for _, code, _ in results} == {200}
         host.kv("deploy", "promote", "shop", code=7)

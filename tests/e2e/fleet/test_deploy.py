@@ -33,16 +33,11 @@ pytestmark = [
 ]
 PATIENCE_S = 60.0
 DEPLOY_OPTIONS = [
-    "-f",
-    "quick.toml",
-    "--command",
-    "exec python -m shop",
-    "--health",
-    "/up",
-    "--route",
-    "/",
-    "--replicas",
-    "3",
+    *("-f", "quick.toml"),
+    *("--command", "exec python -m shop"),
+    *("--health", "/up"),
+    *("--route", "/"),
+    *("--replicas", "3"),
 ]
 QUICK_STRATEGY = "[service.shop]\nstrategy = {min_ready_s = 1}\n"
 
@@ -65,6 +60,7 @@ class DeployHost:
             "UV_OFFLINE": "1",
             "UV_FIND_LINKS": str(directory / "wheels"),
         }
+
         (directory / "agent.toml").write_text(
             f'[agent]\nlisten = "{listen}"\nlisten_proxy = "{self.proxy}"\naddress = "127.0.0.1"\n'
             f'services = ["*"]\nuser = "{RUN_AS}"\n'
@@ -166,6 +162,7 @@ async def test_bad_releases_change_nothing(host: DeployHost) -> None:
     outcomes = await outcomes_under_load(host, deploy())
     assert outcomes.keys() == {("GET", "200"), ("POST", "200")}, outcomes
     wait_for(lambda: host.instance_pids() == before)
+
     host.kv("deploy", "shop==1.3")  # starts slowly, but is healthy
     assert {name.rpartition("-")[0] for name in host.instance_pids()} >= {"shop-4"}
 
@@ -180,14 +177,18 @@ def test_settings_are_changed_compared_and_rolled_back(host: DeployHost) -> None
 
     wheels.shop(host.directory / "wheels", "1.0", before="if os.environ.get('LEVEL') == 'bad': sys.exit('bad level')")
     host.kv("deploy", "shop==1.0", *DEPLOY_OPTIONS, "--replicas", "1")
+
     assert kv_json("config", "set", "shop", "LEVEL=info")["status"] == "success"
     (host.directory / "pem").write_text("a certificate")
     kv_json("config", "set", "shop", "--file", "CERTIFICATE=pem")
+
     refused = kv_json("config", "set", "shop", "LEVEL=bad", code=4)
-    assert (refused["status"], "bad level" in refused["log"]) == ("failed", True)
+    assert refused["status"] == "failed"
+    assert "bad level" in refused["log"]
     assert kv_json("config", "show", "shop")["LEVEL"]["value"] == "info"
     assert kv_json("config", "diff", "shop", "1") == ["+CERTIFICATE=(secret)"]
     assert [each["version"] for each in kv_json("config", "history", "shop")] == [1, 2, 3]
+
     kv_json("config", "rollback", "shop", "1")
     kv_json("config", "unset", "shop", "LEVEL")
     assert kv_json("deploy", "status")["shop"]["good"] == 6
@@ -201,18 +202,23 @@ def test_logs_are_read_from_any_host(host: DeployHost) -> None:
         f'services = ["*"]\nuser = "{RUN_AS}"\n'
     )
     second = host.start("second.toml")
+
     try:
         wait_for(lambda: "fleet/status/second" in host.kv("get", "fleet/status/", "--prefix"))
         program = 'echo "I am $SERVICE_ID"; exec sleep 1000'
         host.kv("deploy", "web", "--command", program, "--replicas", "2")
+
         lines = host.kv("logs", "web").splitlines()
         assert lines == ["web-1-1 | I am web-1-1", "web-1-2 | I am web-1-2"]
+
         with socket.socket() as closed_port:
             closed_port.bind(("127.0.0.1", 0))  # bound but not listening, so connections are refused
-            agent_url, host.env["KV_AGENT"] = host.env["KV_AGENT"], f"http://127.0.0.1:{closed_port.getsockname()[1]}"
+            agent_url = host.env["KV_AGENT"]
+            host.env["KV_AGENT"] = f"http://127.0.0.1:{closed_port.getsockname()[1]}"
             assert host.kv("logs", "web").splitlines() == lines
             assert host.kv("logs", "web-1-1") == "I am web-1-1\n"
             host.env["KV_AGENT"] = agent_url
+
         assert host.kv("logs", "news", code=1) == ""
     finally:
         host.kv("agent", "--stop", "--config", "second.toml")
@@ -236,17 +242,18 @@ async def test_killed_instance_fails_only_its_requests_in_flight(host: DeployHos
     assert outcomes["GET", "cut"] <= 3 * 2
     lost = sum(count for (method, outcome), count in outcomes.items() if method == "POST" and outcome != "200")
     assert lost <= 3 * 4, outcomes
+
     host.agent.wait()
     host.agent = host.start()
 
 
 async def test_update_continues_whichever_process_is_killed(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
-    """The agent, which is also the controller, is killed about once a second; then the store is killed and
-    restarted."""
+    """The agent, which is also the controller, is killed about once a second. Then the store is killed once."""
     cluster = kv_cluster(1)
     host = DeployHost(tmp_path, ",".join(cluster.endpoints))
     for number in range(3):
         wheels.shop(tmp_path / "wheels", f"1.{number}")
+
     try:
         host.kv("deploy", "shop==1.0", *DEPLOY_OPTIONS)
 
@@ -260,6 +267,7 @@ async def test_update_continues_whichever_process_is_killed(kv_cluster: ClusterF
                 host.agent = host.start()
             await asyncio.to_thread(wait_for, lambda: all(task.startswith("shop-2-") for task in host.instance_pids()))
             await asyncio.to_thread(wait_for, lambda: "success" in host.kv("deploy", "status"))
+
             await asyncio.to_thread(host.kv, "deploy", "shop==1.2", "--detach")
             await asyncio.sleep(2)
             await asyncio.to_thread(cluster.kill, "n1")
@@ -267,6 +275,7 @@ async def test_update_continues_whichever_process_is_killed(kv_cluster: ClusterF
             await asyncio.sleep(15)
             assert host.instance_pids().items() <= running.items()
             assert len(host.instance_pids()) >= 3
+
             await asyncio.to_thread(cluster.up)
             await asyncio.to_thread(
                 wait_for, lambda: len(host.instance_pids()) == 3 and "shop-3-3" in host.instance_pids()
@@ -286,6 +295,7 @@ def test_the_demo_fails_no_request_and_leaves_nothing(tmp_path: Path) -> None:
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=5 * PATIENCE_S)
     if "find" in done.stderr and "datasette" in done.stderr:
         pytest.skip("no index of packages can be reached")
+
     assert done.returncode == 0, done.stdout + done.stderr
     assert "kv deploy datasette==0.65.5: success" in done.stdout
     assert "kv deploy datasette==0.65.1: failed" in done.stdout
@@ -305,6 +315,7 @@ def test_config_run_logs_restart_and_drain_commands_work(host: DeployHost) -> No
     host.kv("config", "set", "web", "--env-file", ".env")
     host.env |= {"KEY": "k", "TOKEN": "t"}
     host.kv("config", "set", "web", "--secret", "KEY", "--secret", "TOKEN")
+
     secrets = [f"# {name} is a secret" for name in ("KEY", "PASSWORD", "TOKEN")]
     assert host.kv("config", "export", "web").splitlines() == ['LEVEL="very high"', *secrets]
 
@@ -314,6 +325,7 @@ def test_config_run_logs_restart_and_drain_commands_work(host: DeployHost) -> No
     )
     host.kv("deploy", "-f", "web.toml")
     assert host.kv("run", "web", "--", "sh", "-c", "echo $PASSWORD $KEY $TOKEN; exit 9", code=9) == "hunter2 k t\n"
+
     follow = [sys.executable, "-m", "kvcli", "logs", "-f", "-t", "-n", "1000", "web"]
     with socket.socket() as no_agent:
         no_agent.bind(("127.0.0.1", 0))
@@ -334,7 +346,8 @@ def test_config_run_logs_restart_and_drain_commands_work(host: DeployHost) -> No
 
     assert document("stop", "web", command="stop")["replicas"] == 0
     assert document("start", "web", command="start")["replicas"] == 1
-    for command in ("drain", "undrain"):
-        document("agent", command, socket.gethostname(), *["--detach"] * (command == "drain"))
+
+    document("agent", "drain", socket.gethostname(), "--detach")
+    document("agent", "undrain", socket.gethostname())
     assert len(document("agent", "admit", "web-4")["password"]) > 20
     assert document("deploy", "grant", "agent-web-4", "web")["password"] is None

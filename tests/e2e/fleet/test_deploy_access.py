@@ -37,7 +37,8 @@ from tests.support.fleet.hosts import RUN_AS
 pytestmark = pytest.mark.long
 ROOT_PASSWORD = "a long password of root"
 PASSWORD = "a long password of a user"
-WRITE, LEASE = ["write", "delete"], ["write", "delete", "lease"]
+WRITE = ["write", "delete"]
+LEASE = ["write", "delete", "lease"]
 # (verbs, key) or (verbs, prefix/), as docs/services/deploy.md and docs/services/discovery.md list them.
 ROLES = {
     "web-1": [
@@ -76,6 +77,7 @@ async def test_running_a_service_requires_its_role(kv_cluster: ClusterFactory, t
     endpoints = kv_cluster(1).endpoints
     async with AsyncClient(endpoints) as anonymous:
         await anonymous.enable_auth(ROOT_PASSWORD)
+
     async with AsyncExitStack() as stack:
         clients: dict[str, AsyncClient] = {}
         root = await stack.enter_async_context(AsyncClient(endpoints, user="root", password=ROOT_PASSWORD))
@@ -85,6 +87,7 @@ async def test_running_a_service_requires_its_role(kv_cluster: ClusterFactory, t
             for verbs, key in permissions:
                 await root.grant_permission(role, verbs, **{"prefix" if key.endswith("/") else "key": key})
         await root.bound_stream("services", events=10_000, discard=True)
+
         await root.add_role("nothing")
         for name in (*ROLES, "nothing"):
             await root.add_user(name, PASSWORD)
@@ -101,11 +104,13 @@ async def test_running_a_service_requires_its_role(kv_cluster: ClusterFactory, t
         await agent.start()
         await assignments.start({})
         await controller.start()
+
         application = AgentApi(agent).application
         DeployApi(runner, assignments, RUN_AS, lambda token: AsyncClient(endpoints, token=token)).add_to(application)
         http_runner = web.AppRunner(application)
         await http_runner.setup()
         await web.TCPSite(http_runner, "127.0.0.1", 0).start()
+
         try:
             agent_url = f"http://127.0.0.1:{http_runner.addresses[0][1]}"
             command = f"echo $SERVICE_ID >> {tmp_path}/ran; exec sleep 1000"
@@ -115,12 +120,13 @@ async def test_running_a_service_requires_its_role(kv_cluster: ClusterFactory, t
                 updates = [each async for each in deployments.follow("shop", number)]
                 assert updates[-1].status is DeploymentStatus.SUCCESS, (updates, assignments.problem, agent.problems)
                 _, number = await deployments.configure("shop", {"LEVEL": Value("debug")})
-                assert [each async for each in deployments.follow("shop", number)][
-                    -1
-                ].status is DeploymentStatus.SUCCESS
+                updates = [each async for each in deployments.follow("shop", number)]
+                assert updates[-1].status is DeploymentStatus.SUCCESS
+
             events = [event.text("type") for event in await root.events("services", after="0")]
             assert events[:2] == ["service.registered", "service.healthy"]
             assert await root.streams("deployments") == []
+
             await root.put("fleet/status/gone", msgspec.json.encode(HostStatus(("*",))))
             for name in ("web-2", "news", "reader", "nothing"):
                 token, _ = await clients[name].get_token(name, PASSWORD)
@@ -129,13 +135,15 @@ async def test_running_a_service_requires_its_role(kv_cluster: ClusterFactory, t
             ran = "shop-1-1\nshop-2-1\n"
             assert (tmp_path / "ran").read_text() == ran
             assert await root.get("fleet/status/gone") is not None
+
             # Neither the deployer of another service nor the controller can run a command as this one.
             await Deployments(clients["news"]).deploy("news", ServiceSpec(command=command))
-            row = HostRun({"shop-9-1": Assigned("shop", 9), "news-1-1": Assigned("news", 1)})
+            row = HostRun({"shop-9-1": Assigned("shop", release=9), "news-1-1": Assigned("news", release=1)})
             await clients["web-1"].put("fleet/run/web-1", msgspec.json.encode(row))
             await asyncio.sleep(3)
             # The desired release is restarted after that row has removed it, and nothing else starts.
             assert re.fullmatch(ran + r"(shop-2-\d+\n)*", (tmp_path / "ran").read_text())
+
             async with asyncio.timeout(60):
                 await deployments.remove("shop")
                 await deployments.ended("shop")
@@ -155,6 +163,7 @@ async def test_a_deployer_follows_the_events_of_deployments_and_cannot_forge_the
     async with AsyncClient(endpoints, user="root", password=ROOT_PASSWORD) as root:
         await access.grant(root, "ann", ["shop"], PASSWORD)
         await root.publish("deployments", {"type": "deployment.success"})
+
     async with AsyncClient(endpoints, user="ann", password=PASSWORD) as ann, asyncio.timeout(60):
         async with aclosing(ann.follow("deployments", after="0")) as events:
             assert (await anext(events)).text("type") == "deployment.success"
@@ -164,7 +173,8 @@ async def test_a_deployer_follows_the_events_of_deployments_and_cannot_forge_the
 
 async def _assert_all_forbidden(client: AsyncClient, token: str, agent: str, command: str) -> None:
     """Assert that every interface that could make a host run a command refuses a user without the role."""
-    deployments, spec = Deployments(client), ServiceSpec(command=command)
+    deployments = Deployments(client)
+    spec = ServiceSpec(command=command)
     for attempt in (
         deployments.deploy("shop", spec),
         deployments.scale("shop", 3),
@@ -175,13 +185,19 @@ async def _assert_all_forbidden(client: AsyncClient, token: str, agent: str, com
     ):
         with pytest.raises(Forbidden):
             await attempt
-    rows = (Service(1, 5), Release(spec, 0), HostRun({"shop-1-2": Assigned("shop", 1)}))
+
+    rows = (
+        Service(release=1, replicas=5),
+        Release(spec, created_at_ms=0),
+        HostRun({"shop-1-2": Assigned("shop", release=1)}),
+    )
     for key in PROTECTED_KEYS:
         for row in rows:
             with pytest.raises(Forbidden):
                 await client.put(f"fleet/{key}", msgspec.json.encode(row))
         with pytest.raises(Forbidden):
             await client.delete(f"fleet/{key}")
+
     # The agent's API must not lend its own permissions.
     for credential, expected_error in ((None, Unauthenticated), (token, Forbidden)):
         async with AgentClient(agent, token=credential) as agent_client:
@@ -194,6 +210,7 @@ async def _assert_all_forbidden(client: AsyncClient, token: str, agent: str, com
             ):
                 with pytest.raises(expected_error):
                     await agent_client.ask(method, path, body)
+
     async with AgentClient(agent) as agent_client:
         check = {"service_name": "shop", "port": 1, "check": {"command": ["sh", "-c", command]}}
         with pytest.raises(KvError, match="check is allowed only in the agent's configuration file"):

@@ -31,7 +31,7 @@ def fill(disk):
 
 def test_haproxy_follows_the_instances_and_restarts_on_a_full_disk(steady_cluster, small_disk, tmp_path):
     endpoints = ",".join(steady_cluster(1).endpoints)
-    lb = ProxiedHost(small_disk.parent, endpoints, "", "lb")
+    lb = ProxiedHost(small_disk.parent, endpoints, settings="", name="lb")
     tasks = Supervisor(small_disk / "tasks")
 
     def wait_until_served_by(release):

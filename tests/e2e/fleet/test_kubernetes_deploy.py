@@ -69,13 +69,13 @@ def test_service_is_deployed_changed_rolled_back_and_removed(
         assert api.request("GET", DEPLOYMENT)[0] == 404
 
         assert deploy("apply", "-f", "shop.toml", "--secrets", "secrets.env")["status"] == "success"
-        first = container()
+        first_container = container()
         assert api.request_ok("GET", DEPLOYMENT)["status"]["availableReplicas"] == 2
         assert (names(f"{CORE_API_PATH}/services"), names(INGRESSES)) == (["shop"], ["shop"])
 
         file.write_text(table.replace("route =", "# route ="))
         assert deploy("apply", "-f", "shop.toml", "--image", "shop:2")["release"] == 3
-        assert (container()["envFrom"], names(INGRESSES)) == (first["envFrom"], [])
+        assert (container()["envFrom"], names(INGRESSES)) == (first_container["envFrom"], [])
 
         file.write_text(table.replace("min_ready_s = 0", "min_ready_s = 0, deadline_s = 3"))
         failed = deploy("apply", "-f", "shop.toml", "--image", "shop:broken", code=4)
@@ -83,7 +83,7 @@ def test_service_is_deployed_changed_rolled_back_and_removed(
         assert (container()["image"], names(INGRESSES)) == ("shop:2", [])
 
         assert deploy("rollback", "shop", "--to", "2")["status"] == "success"
-        assert (container(), names(INGRESSES)) == (first, ["shop"])
+        assert (container(), names(INGRESSES)) == (first_container, ["shop"])
         statuses = [each["status"] for each in deploy("history", "shop")]
         assert statuses == ["failed", "success", "success", "failed", "success"]
 
@@ -93,18 +93,9 @@ def test_service_is_deployed_changed_rolled_back_and_removed(
         assert api.request_ok("GET", DEPLOYMENT)["spec"]["replicas"] == 2
 
         deploy("remove", "shop")
-        assert not any(
-            map(
-                names,
-                (
-                    f"{CORE_API_PATH}/pods",
-                    f"{CORE_API_PATH}/services",
-                    f"{CORE_API_PATH}/secrets",
-                    AUTOSCALERS,
-                    POLICIES,
-                ),
-            )
-        )
+        core_paths = [f"{CORE_API_PATH}/{kind}" for kind in ("pods", "services", "secrets")]
+        for path in (*core_paths, AUTOSCALERS, POLICIES):
+            assert not names(path)
         assert set(names(f"{CORE_API_PATH}/configmaps")) <= {"kube-root-ca.crt"}
 
         # Pods that install their package are "restricted" too.

@@ -17,6 +17,7 @@ def test_logs_of_a_local_service_without_an_agent_fail_with_a_remedy(kv_cluster:
         "KV_ENDPOINTS": kv_cluster(1).endpoints[0],
         "KV_AGENT": f"http://127.0.0.1:{free_ports(1)[0]}",
     }
+
     for options in ((), ("-f",)):
         command = [sys.executable, "-m", "kvcli", "logs", *options, "haproxy"]
         done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=120, check=False)

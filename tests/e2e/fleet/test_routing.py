@@ -34,6 +34,7 @@ def test_stopped_service_keeps_its_routes_and_its_requests_get_503(host):
     deploy_with_route(host, "api", ["shop.example/api", "api.example"])
     assert host.echo("www.shop")["id"].startswith("site-")
     assert json.loads(host.curl("shop", "/api/1")[1])["id"].startswith("api-")
+
     host.kv("stop", "api")
     wait_for(lambda: "api" not in host.kv("service", "list"))
     for _ in range(20):
@@ -44,6 +45,7 @@ def test_stopped_service_keeps_its_routes_and_its_requests_get_503(host):
 
 def test_failing_url_keeps_the_service_up_and_clients_spread_over_instances(host):
     host.deploy("shop", 'replicas = 3\nerrors_max = 2\nbalance = "source"\nenv = {FAIL_EVERY = "1"}')
+
     instances = set()
     for number in range(40):
         forwarded = "-H", f"X-Forwarded-For: 203.0.113.{number}, 127.0.0.9"
@@ -51,6 +53,7 @@ def test_failing_url_keeps_the_service_up_and_clients_spread_over_instances(host
         status, body = host.curl("shop", "/up", *forwarded)
         assert status == 200
         instances.add(json.loads(body)["id"])
+
     assert len(instances) == 3
 
 
@@ -61,7 +64,9 @@ def test_reload_keeps_requests_in_progress_and_closes_idle_connections(host):
         idle.getresponse().read()
         slow = pool.submit(host.curl, "shop", "/sleep/30")
         wait_for(lambda: 'fleet_requests_active{service="shop"} 1.0' in host.metrics())
+
         host.deploy("other")  # a new route needs a reload
+
         assert idle.sock.recv(1) == b""  # its next request would reach the instances from before the reload
         assert slow.result()[0] == 200
 
@@ -70,12 +75,14 @@ def test_requests_to_a_frozen_host_are_ended(kv_cluster, tmp_path):
     store = kv_cluster(1).endpoints[0]
     for name in ("front", "back"):
         (tmp_path / name).mkdir()
+
     with proxied_host(tmp_path / "front", store) as front, proxied_host(tmp_path / "back", store, name="back") as back:
         front.deploy("shop", 'hosts = ["back"]\ntimeout_s = 600')
         tasks = json.loads(
             subprocess.check_output(["curl", "-s", "--noproxy", "*", f"{back.env['KV_AGENT']}/v1/tasks"])
         )
         pids = [back.agent_pid, *(task["pid"] for task in tasks["tasks"] if task["service"] == "shop")]
+
         with ThreadPoolExecutor() as pool, closing(http.client.HTTPConnection("127.0.0.1", front.port)) as connection:
             connection.request("GET", "/sleep/500", headers={"Host": "shop.example"})
             wait_for(lambda: 'fleet_requests_active{service="shop"} 1.0' in front.metrics())

@@ -28,22 +28,26 @@ def test_autoscaler_follows_the_load_from_two_instances_to_five_and_back(
 
         host.deploy("shop", "replicas = 2\nscaling = {min_replicas = 2, max_replicas = 4, cpus = 0.1}")
         assert host.kv("scale", "shop", "2-10") == "shop: 2 to 10 instances, as the load needs\n"
-        with steady_requests(host, "shop", "/burn/0.065", 5) as busy:  # about 0.35 CPUs
+
+        with steady_requests(host, "shop", "/burn/0.065", per_s=5) as busy:  # about 0.35 CPUs
             started_at = time.monotonic()
-            wait_for(lambda: status()["replicas"] >= 5, 400)
+            wait_for(lambda: status()["replicas"] >= 5, within_s=400)
             print(f"5 instances after {time.monotonic() - started_at:.0f} s")
             time.sleep(50)
             assert (status()["replicas"], status()["scaling"][:11]) == (5, "(2-10) cpu ")
-        with steady_requests(host, "shop", "/", 2) as idle:
+
+        with steady_requests(host, "shop", "/", per_s=2) as idle:
             started_at = time.monotonic()
-            wait_for(lambda: status()["replicas"] == 2, 900)
+            wait_for(lambda: status()["replicas"] == 2, within_s=900)
             print(f"2 instances after {time.monotonic() - started_at:.0f} s")
             wait_for(lambda: host.kv("service", "resolve", "shop").count("\n") == 2, within_s=120)
+
         assert {code for _, code, _ in (*busy, *idle)} == {200}
         with Client(host.env["KV_ENDPOINTS"]) as client:
             steps = [
                 each.text("to") for each in client.events("deployments") if each.text("type") == "deployment.scaled"
             ]
         assert steps == ["3", "5", "4", "3", "2"]
+
         host.kv("scale", "shop", "3")
         assert (status()["replicas"], status()["scaling"]) == (3, "")

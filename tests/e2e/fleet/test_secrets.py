@@ -1,5 +1,8 @@
-"""Secrets never leak. The tests search for planted secrets in all files and output of a harness run, in the files of
-encrypting nodes, in backup names, and in process arguments."""
+"""Secrets never leak.
+
+The tests search for planted secrets in all files and output of a harness run, in the files of encrypting nodes, in
+backup names, and in process arguments.
+"""
 
 import base64
 import subprocess
@@ -59,6 +62,7 @@ def test_secured_harness_run_leaks_no_secret(
     monkeypatch.setattr(SealedSetup, "grant_access", grant_and_record)
     destroy = lifecycle.destroy
     monkeypatch.setattr(lifecycle, "destroy", lambda directory, **_: destroy(directory, keep=True))
+
     sampler = CommandLineSampler()
     sampler.start()
     plan = Plan(
@@ -71,6 +75,7 @@ def test_secured_harness_run_leaks_no_secret(
         sealed=True,
     )
     out = tmp_path / "out"
+
     result = runner.run(plan, out, log=print, on_status=print)
     sampler.stop.set()
     sampler.join()
@@ -81,6 +86,7 @@ def test_secured_harness_run_leaks_no_secret(
     assert token is not None
     secrets = [MARKER.encode(), token.encode(), token.rpartition(".")[2].encode(), *secret_encodings(KEY)]
     assert not [each for each in secrets if each in repr((credentials[0], plan, result)).encode()]
+
     files = [path for path in out.rglob("*") if path.is_file()]
     assert {"history.jsonl", "results.json", "report.html", "log"} <= {path.name for path in files}
     journals = [path for path in files if path.suffix in (".seg", ".snap")]
@@ -91,6 +97,7 @@ def test_secured_harness_run_leaks_no_secret(
         assert not [each for each in secrets if each.decode(errors="replace") in path.name]
     for path in journals:
         assert b"register/" not in path.read_bytes(), f"{path} can be read"
+
     for each in (captured.out, captured.err, *sampler.seen):
         assert not [secret for secret in secrets if secret in each]
     node_commands = [each for each in sampler.seen if b"serve" in each and str(out).encode() in each]
@@ -98,19 +105,23 @@ def test_secured_harness_run_leaks_no_secret(
 
 
 def test_encrypted_backups_and_their_names_leak_no_secret(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
-    keys, backups = tmp_path / "keys", tmp_path / "backups"
+    keys = tmp_path / "keys"
+    backups = tmp_path / "backups"
     keys.write_text(line(1))
     keys.chmod(0o600)
     backups.mkdir()
     env = {"KV_ENCRYPTION_KEY_FILE": str(keys), "KV_BACKUP_DIR": str(backups), "KV_BACKUP_EVERY_S": "1"}
+
     cluster = kv_cluster(3, env=env)
     with Client(cluster.endpoints, timeout_s=30.0) as client:
         client.put(f"{MARKER}-key".encode(), MARKER.encode(), level="all")
         client.enable_auth(MARKER)
+
     ready = threading.Event()
     for _ in range(300):
         if len(list(backups.glob("*.kvsnap"))) >= 3 or ready.wait(0.1):  # no event signals a new backup
             break
+
     files = [path for path in backups.rglob("*") if path.is_file()]
     assert len(files) >= 3
     secret = line(1).split()[1]
@@ -119,20 +130,9 @@ def test_encrypted_backups_and_their_names_leak_no_secret(kv_cluster: ClusterFac
         for each in (MARKER.encode(), secret.encode(), base64.b64decode(secret)):
             assert each not in content, path
         assert MARKER not in path.name
-    saved = subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "kvcli",
-            "snapshot",
-            "save",
-            str(tmp_path / "saved"),
-            "--endpoints",
-            cluster.endpoints[0],
-        ],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+
+    command = [sys.executable, "-m", "kvcli", "snapshot", "save", str(tmp_path / "saved")]
+    command += ["--endpoints", cluster.endpoints[0]]
+    saved = subprocess.run(command, capture_output=True, text=True, check=False)
     assert saved.returncode != 0, "a backup needs a login"
     assert MARKER not in saved.stdout + saved.stderr

@@ -39,9 +39,10 @@ def test_no_request_fails_during_host_and_store_failures(fleet: MultiHostFleet) 
     cut_off = next(host for host in instances.values() if host != "web-1")
     with fleet.checked_requests(cuts=4):
         fleet.hosts[cut_off].unplug()
-        wait_for(lambda: len(fleet.instances().keys() - instances.keys()) == 1, 120)  # another host has taken over
+        # Another host takes over.
+        wait_for(lambda: len(fleet.instances().keys() - instances.keys()) == 1, within_s=120)
         fleet.hosts[cut_off].plug()
-        wait_for(lambda: len(fleet.instances(also_silent=True)) == 3, 120)  # the surplus instance has stopped
+        wait_for(lambda: len(fleet.instances(also_silent=True)) == 3, within_s=120)  # the surplus instance has stopped
 
     # A new version is deployed while one host is powered off, and the store has no majority for a minute.
     before = fleet.instances(also_silent=True)
@@ -58,6 +59,7 @@ def test_no_request_fails_during_host_and_store_failures(fleet: MultiHostFleet) 
         wait_for(lambda: "success" in fleet.deploy("deploy", "status", code=None), within_s=120)
         newest = json.loads(fleet.deploy("deploy", "status", "-o", "json"))["shop"]["release"]
         wait_for(
-            lambda: {each.rsplit("-", 1)[0] for each in fleet.instances(also_silent=True)} == {f"shop-{newest}"}, 120
+            lambda: {each.rsplit("-", 1)[0] for each in fleet.instances(also_silent=True)} == {f"shop-{newest}"},
+            within_s=120,
         )
     assert len(fleet.instances()) == 3

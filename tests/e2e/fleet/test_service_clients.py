@@ -42,21 +42,21 @@ class MovingService:
 
     def move(self, address: str = "127.0.0.1", port: int = 0) -> str:
         """Move the service; return its response at the new address."""
-        before, old = self.port, self._stack.pop_all()
+        old_port = self.port
+        old_server = self._stack.pop_all()
         server = ThreadingHTTPServer((address, port), AddressHandler)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         self._stack.callback(server.server_close)
         self._stack.callback(server.shutdown)
         self.port = server.server_port
+
+        instance_id = f"shop-{address}-{self.port}"
         arguments = ["register", "shop", str(self.port), "--tcp", "--interval", "0.2", "--host", address]
-        assert (
-            self._host.kv(*arguments, "--id", f"shop-{address}-{self.port}", "--tag", "traefik.enable=true").returncode
-            == 0
-        )
-        if before:
+        assert self._host.kv(*arguments, "--id", instance_id, "--tag", "traefik.enable=true").returncode == 0
+        if old_port:
             assert self._host.kv("deregister", self._id).returncode == 0
-        self._id = f"shop-{address}-{self.port}"
-        old.close()
+        self._id = instance_id
+        old_server.close()
         return f"{address}:{self.port}"
 
     def close(self) -> None:
@@ -192,7 +192,7 @@ def test_nginx_follows_a_service_that_keeps_its_port(
     extras: Path, agent: AgentProcess, shop: MovingService, tmp_path: Path
 ) -> None:
     """nginx resolves only addresses, not ports. It resolves a name again only if the name is in a variable."""
-    port, fixed = free_ports(2)
+    port, service_port = free_ports(2)
     (tmp_path / "nginx.conf").write_text(f"""
 daemon off;
 pid {tmp_path}/nginx.pid;
@@ -204,13 +204,13 @@ http {{
     server {{
         listen 127.0.0.1:{port};
         set $shop shop.service.consul;
-        location / {{ proxy_pass http://$shop:{fixed}; }}
+        location / {{ proxy_pass http://$shop:{service_port}; }}
     }}
 }}
 """)
     with run_program(extras, "nginx", "-p", tmp_path, "-c", tmp_path / "nginx.conf", directory=tmp_path):
         for address in ("127.0.0.1", "127.0.0.2", "127.0.0.3"):
-            location = shop.move(address, fixed)
+            location = shop.move(address, service_port)
             wait_for(lambda location=location: http_get(f"http://127.0.0.1:{port}/") == location)
 
 
@@ -225,6 +225,7 @@ def test_traefik_routes_by_the_catalog(extras: Path, agent: AgentProcess, shop: 
         "--global.checknewversion=false",
         "--global.sendanonymoususage=false",
     ]
+
     with run_program(extras, "traefik", *arguments, directory=tmp_path):
         assert_follows_moves(shop, lambda: http_get(f"http://127.0.0.1:{port}/", host="shop.example"))
 

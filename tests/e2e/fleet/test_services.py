@@ -55,10 +55,9 @@ def test_service_is_discovered_from_another_host_until_deregistered(
     kv_cluster: ClusterFactory, tmp_path: Path, web_server_port: int
 ) -> None:
     endpoints = ",".join(kv_cluster(1).endpoints)
-    web, other = (
-        AgentProcess("web", tmp_path, endpoints, AGENT_CONFIG.format(port=web_server_port)),
-        AgentProcess("other", tmp_path, endpoints),
-    )
+    web = AgentProcess("web", tmp_path, endpoints, AGENT_CONFIG.format(port=web_server_port))
+    other = AgentProcess("other", tmp_path, endpoints)
+
     try:
         web.start()
         other.start()
@@ -80,9 +79,8 @@ def test_service_is_discovered_from_another_host_until_deregistered(
         assert service_json(other, "resolve", "shop") == [f"127.0.0.1:{web_server_port}"]
 
         # Maintenance can be set from another host, through the store.
-        assert (
-            service_json(other, "maintenance", instance["id"], "new disk", "--host", "web")["maintenance"] == "new disk"
-        )
+        changed = service_json(other, "maintenance", instance["id"], "new disk", "--host", "web")
+        assert changed["maintenance"] == "new disk"
         wait_for(lambda: other.kv("resolve", "shop").returncode == 1)
         wait_for(lambda: "new disk" in web.kv("show", "shop").stdout)
         service_json(web, "maintenance", instance["id"], "--end")
@@ -109,6 +107,7 @@ def test_documented_commands_work(kv_cluster: ClusterFactory, tmp_path: Path) ->
     (tmp_path / "shown.toml").write_text(table)
     settings, services = load(str(tmp_path / "shown.toml"), {})
     assert (settings.listen_dns, services["db"].check.command) == ("127.0.0.1:8600", ("pg_isready",))
+
     listen = f"127.0.0.1:{free_ports(1)[0]}"
     (tmp_path / "agent.toml").write_text(f'[agent]\nlisten = "{listen}"\naddress = "127.0.0.1"\n')
     variables = {
@@ -116,13 +115,14 @@ def test_documented_commands_work(kv_cluster: ClusterFactory, tmp_path: Path) ->
         "KV_AGENT_CONFIG": str(tmp_path / "agent.toml"),
         "KV_AGENT": f"http://{listen}",
     }
-    (first,) = (block.text for block in blocks("docs/services/discovery.md") if block.language == "sh")
+    (script,) = (block.text for block in blocks("docs/services/discovery.md") if block.language == "sh")
     # Wait for the agent, as a person typing would. Nothing listens at the port, so no instance is healthy.
-    first = first.replace(
+    script = script.replace(
         "\nkv service register", "\nuntil kv service list 2> /dev/null; do sleep 0.1; done\nkv service register"
     )
-    first = first.replace("resolve shop ", "resolve shop || true ") + "kill %1; wait\n"
-    output = run_commands([first], tmp_path, variables=variables)
+    script = script.replace("resolve shop ", "resolve shop || true ") + "kill %1; wait\n"
+
+    output = run_commands([script], tmp_path, variables=variables)
     assert "shop-8000 is registered" in output[0]
 
 
@@ -132,6 +132,7 @@ def test_dev_agent_serves_its_examples_and_cleans_up(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "kvcli", "agent", "--dev", "--listen", http, "--listen-dns", dns]
     env = {"TMPDIR": str(tmp_path), "PATH": "/usr/bin:/bin"}
     command += ["--listen-consul", consul]
+
     with subprocess.Popen(command, cwd=tmp_path, env=env, stdout=subprocess.PIPE, text=True) as process:
         output = [process.stdout.readline().strip() for _ in range(5)]
         try:

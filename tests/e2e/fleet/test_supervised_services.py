@@ -68,7 +68,8 @@ def test_killed_agent_loses_no_log_line_and_starts_nothing_twice(host: AgentHost
 
     The test kills the agent just as it starts that instance: shortly before, during or after the fork.
     """
-    rng, rounds = random.Random(7), 20
+    rng = random.Random(7)
+    rounds = 20
     for number in range(1, rounds + 1):
         (host.directory / "agent.toml").write_text(f"{AGENT_CONFIG}replicas = {number}\n")
         agent = host.start()
@@ -80,14 +81,16 @@ def test_killed_agent_loses_no_log_line_and_starts_nothing_twice(host: AgentHost
         time.sleep(rng.uniform(0.0, 0.05))
         agent.kill()
         agent.wait()
-    agents = len(host.log_events("agent"))
+
+    earlier_starts = len(host.log_events("agent"))
     agent = host.start()
-    wait_for(lambda: len(host.log_events("agent")) > agents)
+    wait_for(lambda: len(host.log_events("agent")) > earlier_starts)
     tasks = [host.directory / "data" / "tasks" / f"printer-{number}" for number in range(1, rounds + 1)]
     wait_for(lambda: all(log_files(task) and log_files(task)[-1].stat().st_size for task in tasks))
     done = subprocess.run(host.command("--stop"), cwd=host.directory, env=host.env, capture_output=True, text=True)
     assert sorted(done.stdout.splitlines()) == sorted(f"{task.name} has ended" for task in tasks), done.stderr
     assert agent.wait(PATIENCE_S) == 0
+
     for task in tasks:
         lines = b"".join(path.read_bytes() for path in reversed(log_files(task))).decode().splitlines()
         printed = [line for line in lines if not line.startswith("[agent]")]
@@ -102,6 +105,7 @@ def test_documented_commands_work(host: AgentHost) -> None:
     table, commands, agent = (block.text for block in pages if block.reason is None)
     (host.directory / "shown.toml").write_text(agent)
     assert load(str(host.directory / "shown.toml"), {})[0].services == ("shop", "news-*")
+
     (host.directory / "agent.toml").write_text(AGENT_CONFIG.partition("[service")[0] + table)
     ready = "until kv service list 2> /dev/null | grep -q 2/2 && kv logs clock | grep -q 20; do sleep 0.1; done"
     commands = commands.replace(" --run", " --listen 127.0.0.1:8490 --run").replace(
@@ -109,6 +113,7 @@ def test_documented_commands_work(host: AgentHost) -> None:
     )
     commands = f"export KV_AGENT=http://127.0.0.1:8490\n{commands}"  # `run_commands` substitutes a free port
     variables = {"KV_ENDPOINTS": host.env["KV_ENDPOINTS"]}
+
     (output,) = run_commands([commands], host.directory, PATIENCE_S, variables=variables)
     assert "web      2/2" in output
     assert "web-1 has ended" in output

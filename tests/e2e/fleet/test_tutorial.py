@@ -37,10 +37,12 @@ class TutorialEnvironment:
     """A database, three hosts on this machine, and the folder in which the tutorial's commands run."""
 
     def __init__(self, directory: Path, endpoints: str, stack: ExitStack) -> None:
-        self.directory, self._stack = directory, stack
+        self.directory = directory
+        self._stack = stack
         self.proxy, self.database, *self._listeners = free_ports(5)
         self.env = with_authorities(environment_with_kv(directory))
         self.env |= {"KV_ENDPOINTS": endpoints, "KV_AGENT": f"http://127.0.0.1:{self._listeners[0]}"}
+
         texts = [block.text for block in blocks("docs/services/tutorial.md")]
         replacements = {
             "https://git.example/team": directory.as_uri(),
@@ -75,14 +77,17 @@ class TutorialEnvironment:
         return process
 
     def start_database(self) -> None:
-        data, user = self.directory / "postgres", "nobody" if os.geteuid() == 0 else None
+        data = self.directory / "postgres"
+        user = "nobody" if os.geteuid() == 0 else None
         data.mkdir()
         shutil.chown(data, user or os.geteuid())
         initdb = [POSTGRES / "initdb", data, "-U", "postgres", "--no-sync", "--auth-local=trust", "--auth-host=md5"]
         assert self.start("initdb", *initdb, user=user).wait(PATIENCE_S) == 0
+
         options = ["-F", "-h", "127.0.0.1", "-p", self.database, "-k", data]
         self.start("postgres", POSTGRES / "postgres", "-D", data, *options, user=user)
         wait_for(lambda: "ready to accept" in (self.directory / "postgres.log").read_text(), within_s=120)
+
         for name, file in (("first", "database-url"), ("second", "new-database-url")):
             self.sql(f"create role {name} superuser login password '{name}-secret'")
             (self.directory / file).write_text(f"postgres://{name}:{name}-secret@127.0.0.1:{self.database}/postgres")
@@ -91,7 +96,8 @@ class TutorialEnvironment:
         self.shell(f'{POSTGRES}/psql -h "$PWD/postgres" -p {self.database} -U postgres -c "{statement}"\n')
 
     def start_agent(self, number: int) -> "subprocess.Popen[bytes]":
-        name, text = f"web-{number}", self._agent_file if number == 1 else self._agent_file.partition("listen_proxy")[0]
+        name = f"web-{number}"
+        text = self._agent_file if number == 1 else self._agent_file.partition("listen_proxy")[0]
         overrides = f'name = "{name}"\ndata_dir = "{name}"\nlisten = "127.0.0.1:{self._listeners[number - 1]}"\n'
         (self.directory / f"{name}.toml").write_text(text + overrides)
         self._stack.callback(self.shell, f"kv agent --config {name}.toml --stop\n")
@@ -120,12 +126,14 @@ def tutorial(kv_cluster: ClusterFactory, world_readable_dir: Path) -> Iterator[T
 
 def test_no_request_fails_while_a_team_follows_the_tutorial(tutorial: TutorialEnvironment) -> None:
     first_shop, first_api, change_shop, change_api, rollback, new_password, lost_host = tutorial.commands
-    shop, api = tutorial.directory / "shop", tutorial.directory / "api"
+    shop = tutorial.directory / "shop"
+    api = tutorial.directory / "api"
     commit(shop, DJANGO | migration(1, "create table orders (id serial primary key, done_by text)"))
     commit(api, FASTAPI)
     if subprocess.run([installers.uv(), "lock", "--system-certs"], cwd=api, env=tutorial.env).returncode:
         pytest.skip("no index of packages can be reached")
     commit(api, {})
+
     tutorial.start_database()
     agents = [tutorial.start_agent(number) for number in (1, 2, 3)]
     wait_for(lambda: tutorial.shell("kv get fleet/status/ --prefix || true\n").count("public_key") == 3, within_s=120)
@@ -133,6 +141,7 @@ def test_no_request_fails_while_a_team_follows_the_tutorial(tutorial: TutorialEn
     assert "[X] 0001_step" in tutorial.shell(first_shop)
     tutorial.shell(first_api)
     tutorial.shell("kv run api -- python -c 'import iniconfig'\n", code=1)  # for development only
+
     urls = [f"http://localhost:{tutorial.proxy}/{path}" for path in ("order", "static/site.css")]
     load = tutorial.start(
         "load", sys.executable, "-m", "tests.support.fleet.steady_load", *urls, f"http://127.0.0.1:{tutorial.proxy}/up"
@@ -140,7 +149,8 @@ def test_no_request_fails_while_a_team_follows_the_tutorial(tutorial: TutorialEn
 
     def shop_serves(version: int, user: str) -> None:
         wait_for(
-            lambda: tutorial.get("localhost", "/up") == {"web": str(version), "worker": str(version), "user": user}, 120
+            lambda: tutorial.get("localhost", "/up") == {"web": str(version), "worker": str(version), "user": user},
+            within_s=120,
         )
 
     for version in range(1, 8):
@@ -151,10 +161,11 @@ def test_no_request_fails_while_a_team_follows_the_tutorial(tutorial: TutorialEn
         if version == 3:
             commit(shop, migration(5, "alter table nowhere add column note text"))
             assert 'relation "nowhere" does not exist' in tutorial.shell(change_shop, code=4)
+
     for version in range(1, 4):
         commit(api, {"src/api/version.py": f"VERSION = '{version}'"})
         tutorial.shell(change_api)
-        wait_for(lambda: tutorial.get("127.0.0.1", "/up") == str(version), 120)  # noqa: B023
+        wait_for(lambda: tutorial.get("127.0.0.1", "/up") == str(version), within_s=120)  # noqa: B023
     commit(api, {"src/api/version.py": "import forgotten"})
     assert "No module named 'forgotten'" in tutorial.shell(change_api, code=4)
 
@@ -168,6 +179,7 @@ def test_no_request_fails_while_a_team_follows_the_tutorial(tutorial: TutorialEn
     wait_for(lambda: "web-3" not in tutorial.shell("kv get fleet/up/ --prefix\n"), within_s=120)
     wait_for(lambda: [each["ready"] for each in tutorial.status().values()] == [2, 3, 1], within_s=120)
     tutorial.shell(lost_host)
+
     load.terminate()
     load.wait(PATIENCE_S)
     log = (tutorial.directory / "load.log").read_text()

@@ -52,14 +52,17 @@ def deploy(fleet: MultiHostFleet, number: int) -> dict:
 
 def test_no_request_fails_and_each_bad_release_is_reported_with_its_reason(fleet: MultiHostFleet) -> None:
     assert deploy(fleet, 0)["status"] == "success"
+
     with fleet.steady_load("http://web-1/kb", "--stream", "http://web-1/events") as outcomes:
         for number in range(1, 21):
             deployment = deploy(fleet, number)
             assert deployment["status"] == ("failed" if number in BAD_RELEASES else "success"), (number, deployment)
             if number in BAD_RELEASES:
-                assert BAD_RELEASES[number][2] in deployment["reason"]
+                _, _, reason = BAD_RELEASES[number]
+                assert reason in deployment["reason"]
             else:
                 assert not deployment["reason"]
+
     print(outcomes)
     assert outcomes.keys() == {"200", "stream 200", "events"}
     status = json.loads(fleet.deploy("deploy", "status", "-o", "json"))["shop"]

@@ -22,6 +22,7 @@ def test_example_deploys_routes_and_scales_its_service(kv_cluster: ClusterFactor
     with proxied_host(tmp_path, kv_cluster(1).endpoints[0]) as host:
         command = [sys.executable, EXAMPLE, f"127.0.0.1:{host.port}"]
         done = subprocess.run(command, env=host.env, capture_output=True, text=True, timeout=400)
+
         assert done.stdout.splitlines() == [
             "Service deployed: release 1",
             'Service response: 200 {"id": "123"}',

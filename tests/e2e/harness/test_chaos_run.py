@@ -25,21 +25,23 @@ def test_run_with_every_workload_passes_with_a_complete_report(tmp_path: Path) -
     """
     faults = ("power", "cut-clients", "kill-leader+delay", "isolate-leader")
     plan = Plan(nodes=3, faults=faults, seconds=12, seed=5, held_disks=True, protocols=("http", "redis"))
-    seen: list[tuple[str, float, float]] = []
+    statuses: list[tuple[str, float, float]] = []
+
     result = run(
         plan,
         tmp_path / "out",
         log=print,
-        on_status=lambda status: seen.append((status.phase, status.elapsed_s, status.load_s)),
+        on_status=lambda status: statuses.append((status.phase, status.elapsed_s, status.load_s)),
         faults_min=4,
     )
+
     document = json.loads((result.directory / RESULTS).read_text())
     assert (result.verdict, document["problem"], document["vacuous"]) == ("passed", None, [])
     assert {injury["fault"] for injury in document["faults"]} >= {"power", "cut-clients", "isolate-leader"}
     assert all(injury["effects"] for injury in document["faults"])
-    assert {phase for phase, _, _ in seen} >= {"before", "faults", "after"}
-    assert all(load_s >= plan.seconds for _, _, load_s in seen)
-    assert all(elapsed_s < load_s for phase, elapsed_s, load_s in seen if phase in ("before", "faults"))
+    assert {phase for phase, _, _ in statuses} >= {"before", "faults", "after"}
+    assert all(load_s >= plan.seconds for _, _, load_s in statuses)
+    assert all(elapsed_s < load_s for phase, elapsed_s, load_s in statuses if phase in ("before", "faults"))
 
     # `jobs` and `deadline` speak only Redis, and `roles` needs auth, so each has a scenario instead.
     assert (
@@ -48,7 +50,7 @@ def test_run_with_every_workload_passes_with_a_complete_report(tmp_path: Path) -
         == set(WORKLOADS) - {"jobs", "deadline", "roles"}
     )
     counts = {check["check"]: check["counts"] for check in document["checks"] if check["verdict"] == "valid"}
-    done = {
+    nonzero_counts = {
         "linearizable": ("keys",),
         "at one": (),
         "set": (),
@@ -67,8 +69,8 @@ def test_run_with_every_workload_passes_with_a_complete_report(tmp_path: Path) -
         "agreement": (),
         "events": ("published", "given"),
     }
-    assert counts.keys() == done.keys()
-    assert all(counts[check][what] for check, names in done.items() for what in names)
+    assert counts.keys() == nonzero_counts.keys()
+    assert all(counts[check][what] for check, names in nonzero_counts.items() for what in names)
     assert document["checks"][0]["counts"]["undecided"] == 0
 
     history = read_history(result.directory / HISTORY, "jsonl")
@@ -99,6 +101,7 @@ def test_other_protocols_keep_their_guarantees_under_many_faults(scenario: str, 
 def test_keys_and_leases_expire_neither_early_nor_late(scenario: str, tmp_path: Path) -> None:
     plan = read_scenario(scenario, {})
     result = run(plan, tmp_path / "out", log=print, faults_min=len(plan.faults) + 1)
+
     assert (result.verdict, result.document["vacuous"], result.document["problem"]) == ("passed", [], None)
     assert (result.document["skipped"], result.document["not_reached"]) == ([], [])
     counts = {check["check"]: check["counts"] for check in result.document["checks"]}
@@ -107,11 +110,13 @@ def test_keys_and_leases_expire_neither_early_nor_late(scenario: str, tmp_path: 
 
 @pytest.mark.long
 def test_a_power_loss_of_all_nodes_loses_nothing(tmp_path: Path) -> None:
-    mounts = capabilities.why_no_mounts()
-    if mounts:
-        pytest.skip(f"no image can be mounted here: {mounts}")
+    reason = capabilities.why_no_mounts()
+    if reason:
+        pytest.skip(f"no image can be mounted here: {reason}")
+
     plan = Plan(nodes=3, workloads=("register", "levels"), faults=("power",), seconds=12, seed=2)
     result = run(plan, tmp_path / "out", log=print)
+
     assert (result.verdict, result.document["vacuous"], result.document["problem"]) == ("passed", [], None)
     assert "3 nodes restarted on synced data only" in result.document["faults"][0]["effects"]
 
@@ -121,6 +126,7 @@ def test_a_power_loss_of_all_nodes_loses_nothing(tmp_path: Path) -> None:
 def test_membership_disk_and_combined_faults_violate_no_guarantee(scenario: str, tmp_path: Path) -> None:
     plan = read_scenario(scenario, {})
     result = run(plan, tmp_path / "out", log=print)
+
     assert (result.verdict, result.document["vacuous"], result.document["problem"]) == ("passed", [], None)
     assert result.document["skipped"] == []
     wanted = {part for name in plan.faults for part in split_pair(name)}
@@ -131,30 +137,22 @@ def test_membership_disk_and_combined_faults_violate_no_guarantee(scenario: str,
 def test_external_cluster_gets_load_but_no_faults(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
     cluster = kv_cluster(3)
     before = [cluster.process(name) for name in cluster.topology.names]
-    ended = subprocess.run(
-        [
-            *(sys.executable, "-m", "kvcli", "chaos", "run", "--endpoints", ",".join(cluster.topology.endpoints)),
-            *(
-                "--nemesis",
-                "kill,transfer",
-                "--workload",
-                "register,set",
-                "--time",
-                "3",
-                "--out",
-                str(tmp_path / "out"),
-            ),
-        ],
-        capture_output=True,
-        text=True,
-    )
+
+    command = [
+        *(sys.executable, "-m", "kvcli", "chaos", "run", "--endpoints", ",".join(cluster.topology.endpoints)),
+        *("--nemesis", "kill,transfer", "--workload", "register,set", "--time", "3", "--out", str(tmp_path / "out")),
+    ]
+    ended = subprocess.run(command, capture_output=True, text=True)
+
     for fault in ("kill", "transfer"):
         assert f"skipped: {fault}, because the cluster was not started by this run" in ended.stderr
-    # Without a fault it shows nothing: that is said, and not taken for a pass.
-    assert (ended.returncode, "no fault was injected" in ended.stderr) == (5, True), ended.stderr
+    # A run without a fault proves nothing, so it must not pass.
+    assert ended.returncode == 5, ended.stderr
+    assert "no fault was injected" in ended.stderr
     assert [cluster.process(name) for name in cluster.topology.names] == before
     assert "keys that begin with register/, set/ are written to it" in ended.stderr
     assert " of 3 s  " in ended.stderr
+
     document = json.loads((tmp_path / "out" / RESULTS).read_text())
     assert (document["title"], document["scenario"]) == ("3 nodes, 2 workloads, no faults", None)
     assert document["command"].endswith(f" --endpoints {','.join(cluster.topology.endpoints)}")

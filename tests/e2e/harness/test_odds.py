@@ -22,7 +22,7 @@ from tests.support.steady import wait_for
 
 MARKER_VARIABLE = "KVJEPSEN_ODDS_TEST"
 
-# Two nodes: one down is a draw, for QUORUM as for the mutant, and leaves one alive that has no leader.
+# With one of two nodes down, exactly half are alive: the survivor has neither a majority nor a leader.
 TIE_TRIALS = [Trial(2, ("n1",), leader_failed=True), Trial(2, ("n2",), leader_failed=False)]
 
 
@@ -67,10 +67,12 @@ def test_all_subsets_of_two_nodes_are_tested_across_a_resumed_run(
     """
     monkeypatch.setenv(MARKER_VARIABLE, str(os.getpid()))
     arguments = ["--nodes", "2", "--fault", "isolate", "--out", str(tmp_path)]
+
     first = run_odds(*arguments, "--budget", "4", "--jobs", "1")
     assert (first.exception, first.return_value) == (None, 5)
     assert "not reached, not counted: n2/" in first.stderr
     assert_no_process_is_left()
+
     before = (tmp_path / "trials.jsonl").read_text().splitlines()
     assert_confirmed(run_odds(*arguments, "--budget", "300", "-o", "json"), tmp_path, "2")
     after = (tmp_path / "trials.jsonl").read_text().splitlines()
@@ -86,6 +88,7 @@ def test_every_subset_matches_the_prediction_for_its_node_count(nodes: str, faul
     """A second run finds that every subset of nodes has already been tested."""
     arguments = ["--nodes", nodes, "--fault", fault, "--out", str(tmp_path)]
     assert_confirmed(run_odds(*arguments, "--budget", "600", "-o", "json"), tmp_path, nodes)
+
     again = run_odds(*arguments, "--budget", "1")
     assert (again.exception, again.return_value) == (None, 0)
     assert "the exact formula (a majority is alive) is confirmed" in again.stderr
@@ -101,15 +104,15 @@ def test_layouts_of_three_nodes_are_confirmed(tmp_path):
 def assert_confirmed(done: Result, folder: Path, nodes: str) -> None:
     """Assert that the output and the result folder report a confirmation, and that each subset ran once."""
     assert (done.exception, done.return_value) == (None, 0), done.stderr
-    found = json.loads((folder / "odds.json").read_text())
-    assert json.loads(done.stdout) == found
-    assert (found["verdict"], found["unreached"]) == ("confirmed", [])
-    assert {row["protocol"] for row in found["kinds"]} == {"http", "redis", "etcd"}
-    assert {row["verdict"] for row in found["kinds"]} == {"confirmed" if int(nodes[-1]) > 2 else "inconclusive"}
-    assert all(each["predicted"] == each["observed"] for each in found["subsets"])
-    assert len(found["subsets"]) == sum(3 * 2 * (2 ** int(n) - 1) for n in nodes.split(","))
+    report = json.loads((folder / "odds.json").read_text())
+    assert json.loads(done.stdout) == report
+    assert (report["verdict"], report["unreached"]) == ("confirmed", [])
+    assert {row["protocol"] for row in report["kinds"]} == {"http", "redis", "etcd"}
+    assert {row["verdict"] for row in report["kinds"]} == {"confirmed" if int(nodes[-1]) > 2 else "inconclusive"}
+    assert all(each["predicted"] == each["observed"] for each in report["subsets"])
+    assert len(report["subsets"]) == sum(3 * 2 * (2 ** int(n) - 1) for n in nodes.split(","))
     ids = [line["id"] for line in map(json.loads, (folder / "trials.jsonl").read_text().splitlines()) if "id" in line]
-    assert len(set(ids)) == len(ids) == len(found["subsets"]) / 3
+    assert len(set(ids)) == len(ids) == len(report["subsets"]) / 3
 
 
 @pytest.mark.long
@@ -126,15 +129,17 @@ def test_interrupted_run_leaves_no_process(budget_s: int, monkeypatch: pytest.Mo
 @pytest.mark.long
 def test_random_failures_over_time_confirm_the_formulas(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(MARKER_VARIABLE, str(os.getpid()))
+
     done = run_odds(
         "--nodes", "3", "--over-time", "60", "--mttf", "20", "--mttr", "10", "--out", str(tmp_path), "-o", "json"
     )
+
     assert (done.exception, done.return_value) == (None, 0), done.stderr
-    (found,) = json.loads((tmp_path / "odds.json").read_text())["over_time"]
-    assert (found["verdict"], found["wrong"]) == ("confirmed", [])
-    assert found["failures"] > 0
-    assert all(each["up"] > 0 and each["served_while_down"] == 0 for each in found["levels"].values())
-    assert found["levels"]["all"]["down"] > 0
+    (report,) = json.loads((tmp_path / "odds.json").read_text())["over_time"]
+    assert (report["verdict"], report["wrong"]) == ("confirmed", [])
+    assert report["failures"] > 0
+    assert all(each["up"] > 0 and each["served_while_down"] == 0 for each in report["levels"].values())
+    assert report["levels"]["all"]["down"] > 0
     assert_no_process_is_left()
 
 
@@ -146,11 +151,14 @@ def test_random_failures_over_time_confirm_the_formulas(tmp_path: Path, monkeypa
         ("half-quorum", "quorum", TIE_TRIALS),
         ("one-by-leader", "one", TIE_TRIALS),
     ],
+    ids=["half-quorum, leader down", "half-quorum, either node down", "one-by-leader"],
 )
 async def test_trials_detect_a_store_with_a_broken_level(mutant: str, level: str, trials: list[Trial]) -> None:
-    results = Results(None, seed=1, fault="kill", simulated=False)
+    results = Results(folder=None, seed=1, fault="kill", simulated=False)
     open_cluster = real_cluster_factory("kill", print, mutant)
+
     await run_trials(trials, results, open_cluster, jobs=1, budget_s=120)
+
     assert results.problems == []
     assert len(results.observations) == len(trials)
     for observation in results.observations:
@@ -162,7 +170,8 @@ async def test_trials_detect_a_store_with_a_broken_level(mutant: str, level: str
 @pytest.mark.long
 @pytest.mark.parametrize(("mutant", "level"), [("half-quorum", "quorum"), ("one-by-leader", "one")])
 async def test_broken_level_misses_its_prediction_only_at_that_level(mutant: str, level: str) -> None:
-    results = Results(None, seed=1, fault="kill", simulated=False)
+    results = Results(folder=None, seed=1, fault="kill", simulated=False)
+
     await run_trials(
         exhaustive_trials(4),
         results,
@@ -170,16 +179,19 @@ async def test_broken_level_misses_its_prediction_only_at_that_level(mutant: str
         jobs=2,
         budget_s=600,
     )
+
     assert len(results.observations) == len(exhaustive_trials(4))
-    assert {each for one in results.observations for each in LEVELS if one.mismatch(each)} == {level}
+    assert {each for observation in results.observations for each in LEVELS if observation.mismatch(each)} == {level}
 
 
 @pytest.mark.long
 async def test_trial_on_a_new_cluster_detects_a_first_use_that_needs_every_member() -> None:
     trials = [Trial(3, (), leader_failed=False), Trial(3, ("n1",), leader_failed=False)]
-    results = Results(None, seed=1, fault="kill", simulated=False)
+    results = Results(folder=None, seed=1, fault="kill", simulated=False)
     open_cluster = real_cluster_factory("kill", print, "first-use-all")
+
     await run_trials(trials, results, open_cluster, jobs=1, budget_s=120)
+
     assert results.problems == []
     first, second = results.observations
     assert (first.trial, first.new_cluster, second.new_cluster) == (trials[1], True, False)
@@ -193,7 +205,7 @@ async def test_trial_on_a_new_cluster_detects_a_first_use_that_needs_every_membe
 async def test_writes_in_flight_detect_a_store_that_applies_them_twice() -> None:
     async with real_cluster_factory("pause", print, "blind-resend")(3) as cluster:
         for number in range(40):  # until the fault meets a write that is replicated and not yet answered
-            observation = await cluster.run_trial(Trial(3, ("n1",), True, 0.1, number))
+            observation = await cluster.run_trial(Trial(3, ("n1",), leader_failed=True, p=0.1, number=number))
             if any(line.endswith("applied 2 times") for line in observation.wrong):
                 return
     pytest.fail("no trial has noticed the mutant")

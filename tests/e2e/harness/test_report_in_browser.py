@@ -15,7 +15,7 @@ pytestmark = needs_chromium
 
 
 def browse(page: Path, profile: Path, *arguments: str) -> subprocess.CompletedProcess[bytes]:
-    # Without a network of its own: what the page needs has to be in it.
+    # The dead proxy keeps the browser off the network, so the page must contain all that it needs.
     options = [
         "--headless",
         "--disable-gpu",
@@ -31,7 +31,9 @@ def browse(page: Path, profile: Path, *arguments: str) -> subprocess.CompletedPr
 @pytest.mark.parametrize("kind", ["passing", "stale"])
 def test_a_browser_shows_the_page(tmp_path: Path, kind: str) -> None:
     page = report.write(write_run(tmp_path, kind))
+
     done = browse(page, tmp_path / "profile", "--dump-dom")
+
     shown = done.stdout.decode()
     assert shown.count("<h2>") == (7 if kind == "stale" else 6)
     assert shown.count("<svg") == page.read_text(encoding="utf-8").count("<svg")
@@ -46,9 +48,11 @@ def test_report_screenshot_is_not_blank(tmp_path: Path, scheme: int) -> None:
     page = report.write(write_run(tmp_path, "stale"))
     picture = tmp_path / "page.png"
     size = "--window-size=1280,3000"
+
     browse(
         page, tmp_path / "profile", f"--screenshot={picture}", size, f"--blink-settings=preferredColorScheme={scheme}"
     )
+
     data = picture.read_bytes()
     assert data.startswith(b"\x89PNG")
     assert struct.unpack(">II", data[16:24]) == (1280, 3000)

@@ -16,10 +16,12 @@ def test_sealed_node_requires_auth_and_writes_an_audit_log_and_backups(steady_cl
     anonymous = Client(cluster.endpoints, tls=Tls(str(cluster.topology.tls.ca)), timeout_s=PATIENCE_S)
     with anonymous, pytest.raises(Unauthenticated):
         anonymous.metrics()
+
     access = setup.grant_access(cluster)
     with Client(cluster.endpoints, tls=access.tls, token=access.token, timeout_s=PATIENCE_S) as client:
         client.put("audited-key", "v")
         assert METRICS_USER in [user["name"] for user in client.users()]
+
     home = cluster.topology.home("n1")
     wait_for(lambda: b"audited-key" in (home / "audit.log").read_bytes())
     wait_for(lambda: list(home.glob("backups/*.kvsnap")))

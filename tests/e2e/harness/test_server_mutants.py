@@ -33,19 +33,21 @@ def run_with_mutant(mutant: str, seed: int, seconds: float, out: Path, *, held_d
 @pytest.mark.long
 @pytest.mark.parametrize("mutant", ["condition-ignored", "watch-ignored"])
 def test_broken_compare_and_set_is_detected_through_each_protocol(mutant: str, tmp_path: Path) -> None:
-    assert run_with_mutant(mutant, SEEDS[0], 6, tmp_path / "out") == "failed"
+    assert run_with_mutant(mutant, SEEDS[0], seconds=6, out=tmp_path / "out") == "failed"
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("mutant", [name for name in MUTANTS if name not in DIRECTED_MUTANTS])
 def test_every_mutant_is_detected_within_three_runs(mutant: str, tmp_path: Path) -> None:
-    assert "failed" in (run_with_mutant(mutant, seed, 15, tmp_path / f"{seed}") for seed in SEEDS)
+    assert "failed" in (run_with_mutant(mutant, seed, seconds=15, out=tmp_path / f"{seed}") for seed in SEEDS)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("mutant", ["no-fsync", "seldom-fsync"])
 def test_an_fsync_that_is_skipped_is_found_without_root(mutant: str, tmp_path: Path) -> None:
-    assert "failed" in (run_with_mutant(mutant, seed, 15, tmp_path / f"{seed}", held_disks=True) for seed in SEEDS)
+    assert "failed" in (
+        run_with_mutant(mutant, seed, seconds=15, out=tmp_path / f"{seed}", held_disks=True) for seed in SEEDS
+    )
 
 
 @pytest.mark.long

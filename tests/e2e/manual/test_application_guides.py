@@ -16,6 +16,7 @@ def test_project_of_the_guide_passes_its_tests_and_leaves_no_data(guide: str, te
     for block in blocks(f"docs/guides/{guide}.md"):
         if block.language == "python":
             (tmp_path / block.rest).write_text(block.text, encoding="utf-8")
+
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "--basetemp", tmp_path / "own", "-p", "no:cacheprovider"],
         cwd=tmp_path,
@@ -25,6 +26,7 @@ def test_project_of_the_guide_passes_its_tests_and_leaves_no_data(guide: str, te
         timeout=180,
         check=False,
     )
+
     assert (done.returncode, done.stderr) == (0, ""), done.stdout
     assert f"{tests} passed" in done.stdout
     assert [path for path in (tmp_path / "own").rglob("*") if path.is_file()] == []

@@ -63,6 +63,7 @@ def contend(endpoints: list[str], goal: int, every: int, faults: int, timeout_s:
 
     running = [start() for _ in range(CONTENDERS)]
     deadline = time.monotonic() + timeout_s
+
     try:
         with Client(endpoints, timeout_s=30) as client:
             for fault in range(faults):
@@ -99,10 +100,11 @@ def check_counter(endpoints: list[str], goal: int) -> int:
 
     with Client(endpoints, timeout_s=30) as client:
         assert client.get_value(b"counter") == b"%d" % goal
-        by = sorted((int(key[3:]), int(record.value)) for key, record in client.scan(prefix=b"by/"))
+        counts_by_token = sorted((int(key[3:]), int(record.value)) for key, record in client.scan(prefix=b"by/"))
         refused = client.range(prefix=b"refused/").count
+
     # In the order of the tokens, every number once.
-    assert [number for _, number in by] == list(range(1, goal + 1))
+    assert [number for _, number in counts_by_token] == list(range(1, goal + 1))
     # Without a refusal, the guard was never needed.
     assert refused > 0
     return refused
@@ -112,7 +114,7 @@ def check_counter(endpoints: list[str], goal: int) -> int:
 def test_no_increment_is_lost_or_doubled(steady_cluster: ClusterFactory) -> None:
     endpoints = steady_cluster(3).topology.endpoints
     counts = contend(endpoints, goal=30, every=10, faults=2, timeout_s=60)
-    check_counter(endpoints, 30)
+    check_counter(endpoints, goal=30)
     assert counts == {"killed": 1, "paused": 1}
 
 
@@ -120,4 +122,4 @@ def test_no_increment_is_lost_or_doubled(steady_cluster: ClusterFactory) -> None
 def test_no_increment_is_lost_or_doubled_in_a_thousand_acquisitions(kv_cluster: ClusterFactory) -> None:
     endpoints = kv_cluster(3).topology.endpoints
     counts = contend(endpoints, goal=1_000, every=25, faults=40, timeout_s=600)
-    print(counts, "refused:", check_counter(endpoints, 1_000))
+    print(counts, "refused:", check_counter(endpoints, goal=1_000))

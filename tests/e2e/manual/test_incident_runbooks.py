@@ -46,7 +46,9 @@ def test_deleted_keys_are_restored_from_the_history_and_from_a_backup(tmp_path):
         DELETE_COMMAND,
         from_backup,
     ]
+
     deleted, restored, deleted_again, restored_again = run_commands(steps, tmp_path, PATIENCE_S)
+
     for output in (deleted, deleted_again):
         assert "1501 keys removed" in output.replace("1,501", "1501")
     assert restored.endswith("\n1501\n")
@@ -57,7 +59,9 @@ def test_a_leaked_password_is_replaced(tmp_path):
     change, audit, rotate = commands("leaked-password")
     audit = audit.removeprefix("ssh -t kv1 sudo ").replace("/var/log/kvstore/kv1/", "")
     steps = [START_NODE_SCRIPT + LEAK_CREDENTIALS_SCRIPT, change + USE_STOLEN_TOKEN, audit, rotate]
+
     _, changed, audited, rotated = run_commands(steps, tmp_path, PATIENCE_S)
+
     assert "exit code 6" in changed
     assert '"keys": ["app/color"]' in audited
     assert "apps" in rotated

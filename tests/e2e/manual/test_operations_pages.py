@@ -22,14 +22,16 @@ def repair_commands() -> list[str]:
     """The commands of the page on repairs, with the failures and waits that its text assumes in between."""
     (start,) = commands("operations/running")
     restore, replace, move, recover, reset_password = commands("operations/repair")
-    voter = """until kv status -o json | grep -q '"name": "n4", "role": "[a-z]*", "voter": true'; do sleep 0.1; done"""
-    survivors = "export KV_ENDPOINTS=http://127.0.0.1:8480,http://127.0.0.1:8482"
+    wait_until_voter = (
+        """until kv status -o json | grep -q '"name": "n4", "role": "[a-z]*", "voter": true'; do sleep 0.1; done"""
+    )
+    use_survivors = "export KV_ENDPOINTS=http://127.0.0.1:8480,http://127.0.0.1:8482"
     write = "until kv put --level all color {}; do sleep 0.2; done"
     stop = "kill '%?data-dir {0} ' && wait '%?data-dir {0} ' || true"
     return [
         f"{start}kv snapshot save monday.kvsnap",
         restore,
-        f"kill -9 %3\nrm -r n3\n{replace}{survivors}\n{voter}\n{write.format('green')}",
+        f"kill -9 %3\nrm -r n3\n{replace}{use_survivors}\n{wait_until_voter}\n{write.format('green')}",
         f"{stop.format('n4')}\n{move}{write.format('blue')}",
         f"kill -9 %1 '%?n4-moved'\n{stop.format('n2')}\n{recover}",
         *commands("reference/limits"),
@@ -92,20 +94,22 @@ kv() {
 def test_each_command_survives_a_kill_a_retry_and_a_repeat(encryption: bool, tmp_path: Path) -> None:
     """No matter when a command is killed, the cluster reaches the final state that the page promises."""
     (tmp_path / "unlucky.sh").write_text(FAULT_INJECTING_KV_SCRIPT)
-    parts = run_commands(
+
+    outputs = run_commands(
         commands("operations/encryption") if encryption else repair_commands(),
         tmp_path,
         PATIENCE_S,
         variables=PASSWORD | {"BASH_ENV": str(tmp_path / "unlucky.sh")},
     )
-    done = (tmp_path / "unlucky").read_text()
-    codes = re.findall(r"s: (\d+) (\d+) (\d+): kv ", done)
+
+    kill_log = (tmp_path / "unlucky").read_text()
+    codes = re.findall(r"s: (\d+) (\d+) (\d+): kv ", kill_log)
     assert len(codes) >= (3 if encryption else 6)
     # A repeated command may fail only because its work is already done.
     refused = sum(code != "0" for each in codes for code in each[1:])
     explanations = re.findall(
-        "is not a member|is a member already|the directory is not empty|has no key|has a key", "".join(parts)
+        "is not a member|is a member already|the directory is not empty|has no key|has a key", "".join(outputs)
     )
-    assert len(explanations) >= refused, (done, parts)
+    assert len(explanations) >= refused, (kill_log, outputs)
     if not encryption:
-        check_repairs(parts)
+        check_repairs(outputs)

@@ -38,6 +38,7 @@ def change_setting(hosts: Site) -> None:
     closed = hosts.run(f"kv cluster set listen=127.0.0.1:8480; {APPLY}", code=4)
     assert closed.count("restart kvstore@") == closed.count("no longer answers") == closed.count("Rolled back") == 1
     hosts.run("kv cluster set listen=")
+
     change, apply = SETTING.splitlines()
     hosts.run(change)
     assert "backup_every_s is the default, not 900" in hosts.run(DOCTOR_COMMAND, code=1)
@@ -47,10 +48,13 @@ def change_setting(hosts: Site) -> None:
 
 def renew_certificates(hosts: Site) -> None:
     assert hosts.run(APPLY).count("is up to date") == 3
-    process, certificate = hosts.node_pid("kv1"), certificate_of(hosts, "kv1")
+
+    pid = hosts.node_pid("kv1")
+    certificate = certificate_of(hosts, "kv1")
     run_and_wait_until_healthy(hosts, *commands("runbooks/expired-certificates"))
+
     assert certificate_of(hosts, "kv1") != certificate
-    assert hosts.node_pid("kv1") == process
+    assert hosts.node_pid("kv1") == pid
 
 
 def restart_node(hosts: Site) -> None:
@@ -96,18 +100,22 @@ def restore_backup(hosts: Site) -> None:
     hosts.type("kv delete --prefix shop/")
     fetch, block, undo = commands("runbooks/restore")
     save, restore, rest = block.split("\n", 2)
+
     hosts.run(save)
     hosts.run(restore)
     assert "the restore has not been installed" in hosts.run(DOCTOR_COMMAND, code=1)
     assert "is healthy. Replace its data" in hosts.run(f"echo n | script -qec '{APPLY}' /dev/null", code=4)
-    processes = [hosts.node_pid(name) for name in ("kv1", "kv2", "kv3")]
+
+    pids = [hosts.node_pid(name) for name in ("kv1", "kv2", "kv3")]
     with full_disk(hosts, free_bytes=20 << 20):
         assert "Make room" in hosts.run(APPLY, code=4)
-    assert [hosts.node_pid(name) for name in ("kv1", "kv2", "kv3")] == processes
+    assert [hosts.node_pid(name) for name in ("kv1", "kv2", "kv3")] == pids
+
     run_and_wait_until_healthy(hosts, rest)
     hosts.run("test ! -e kv-production/restore.kvsnap")
     assert hosts.type(f"{SHOP_PROFILE_VARIABLE} kv get shop/color") == ["red"]
     assert "kv1.replaced-" in hosts.hosts["kv1"].shell("ls /var/lib/kvstore")
+
     hosts.type(undo.removesuffix(f"{DOCTOR_COMMAND}\n"))
     hosts.run("kv get shop/color", code=1)
     hosts.run("kv put shop/color red; rm monday.kvsnap")
@@ -126,6 +134,7 @@ def replace_python(hosts: Site) -> None:
 def update_old_copy(hosts: Site) -> None:
     hosts.run("kv cluster adopt kv1 --dir mistake; rm -r mistake")
     assert "restart" not in hosts.run(APPLY)
+
     profile = "KV_CONFIG=copy/admin.toml"
     assert "copy is an old copy" in hosts.run(f"{profile} {DOCTOR_COMMAND}", code=1)
     refusal = hosts.run(f"{APPLY} --dir copy", code=4)

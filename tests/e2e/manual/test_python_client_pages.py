@@ -46,6 +46,7 @@ def test_the_examples_pass_the_type_checker(checker: str, tmp_path: Path) -> Non
         "mypy": ["--config-file=", "--check-untyped-defs", "--follow-imports=silent", f"--cache-dir={tmp_path}/cache"],
         "pyright": ["--pythonpath", sys.executable],
     }
+
     done = subprocess.run(
         [sys.executable, "-m", checker, *options[checker], *files],
         cwd=ROOT,
@@ -61,14 +62,14 @@ def test_the_examples_pass_the_type_checker(checker: str, tmp_path: Path) -> Non
 def error_tree() -> dict[str, tuple[str, str]]:
     """Each class in the docstring of `kvstore.errors`, with its parent and the rest of its line."""
     block = textwrap.dedent((errors.__doc__ or "").partition("turns it into an exit code.\n\n")[2])
-    found: dict[str, tuple[str, str]] = {}
-    above: list[str] = []
+    tree: dict[str, tuple[str, str]] = {}
+    ancestry: list[str] = []
     for line in block.splitlines():
         depth = (len(line) - len(line.lstrip())) // 2
         name, _, rest = line.strip().partition(" ")
-        above = [*above[:depth], name]
-        found[name] = (above[-2] if depth else "", rest.strip())
-    return found
+        ancestry = [*ancestry[:depth], name]
+        tree[name] = (ancestry[-2] if depth else "", rest.strip())
+    return tree
 
 
 def test_documented_error_hierarchy_matches_the_classes() -> None:
@@ -78,6 +79,7 @@ def test_documented_error_hierarchy_matches_the_classes() -> None:
         for name, cls in inspect.getmembers(errors, inspect.isclass)
         if issubclass(cls, (KvError, LocalError)) and cls.__module__ == errors.__name__
     }
+
     assert set(shown) == set(classes)
     for name, cls in classes.items():
         parent, rest = shown[name]

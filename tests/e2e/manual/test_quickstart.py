@@ -46,6 +46,7 @@ def test_the_readme_shows_the_tables_of_a_correct_cluster(observations):
 @pytest.mark.parametrize("level", LEVELS)
 def test_any_other_outcome_is_a_mismatch_and_changes_the_odds(observations, down, level):
     observations[down].outcomes[level] = "unknown" if observations[down].served(level) else "acknowledged"
+
     assert f"with {down} down" in next(quickstart.mismatches(observations))
     assert "".join(quickstart.trial_lines(observations)).count("WRONG") == 1
     assert "\n   ".join(quickstart.odds_lines(observations)) not in SHOWN
@@ -59,7 +60,9 @@ def test_a_lost_pending_write_is_a_mismatch(observations):
 
 def test_a_directory_that_cannot_be_created_gives_a_message(tmp_path):
     (tmp_path / "file").touch()
+
     done = CliRunner().invoke(quickstart.main, ["--dir", f"{tmp_path}/file/cluster"], catch_exceptions=False)
+
     assert done.exit_code == 8
     assert f"cannot start a cluster in {tmp_path}/file/cluster: " in done.stderr
 

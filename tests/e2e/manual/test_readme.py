@@ -38,7 +38,9 @@ def test_the_tour_runs_from_top_to_bottom(tmp_path: Path) -> None:
     (code,) = (block.text for block in blocks("README.md") if block.language == "python")
     texts.insert(2, f"python - <<'EOF'\n{code}\nEOF")
     texts[2:2] = [f"! {command}" if shown.startswith("kv: ") else command for command, shown in transcript()]
+
     started, *session, program, written, locked, failover, minority, odds, simulated = run_commands(texts[1:], tmp_path)
+
     assert list(map(comparable, session)) == [comparable(shown) for _, shown in transcript()]
     assert "n3 is ready" in started
     assert program == "green\n"

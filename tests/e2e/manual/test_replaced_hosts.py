@@ -20,15 +20,16 @@ from tests.support.steady import wait_for
 
 def add_and_remove_member(hosts: Site) -> None:
     add, remove = commands("operations/members")
-    process = hosts.node_pid("kv1")
+    pid = hosts.node_pid("kv1")
     wrong_host = "scp kv-production/kv1.pyz kv4:; ssh kv4 'sudo python3 kv1.pyz; rm kv1.pyz'"
     change, rest = add.split("\n", 1)
     assert "but this host is kv4" in hosts.run(f"{change}; {wrong_host}")
     hosts.type_with_interruptions(rest)
     wait_for(lambda: "4 of 4 voters reachable" in hosts.run(DOCTOR_COMMAND, code=None))
+
     hosts.type_with_interruptions(remove)
     wait_until_healthy(hosts)
-    assert hosts.node_pid("kv1") == process
+    assert hosts.node_pid("kv1") == pid
     kept = hosts.hosts["kv4"].shell("test ! -e /opt/kvstore; ls /etc/kvstore/kv4; ls /var/lib/kvstore")
     assert kept.split() == ["history.json", "kv4"]
 
@@ -40,6 +41,7 @@ def replace_disk_and_host(hosts: Site) -> None:
     wait_for(lambda: "2 of 3 voters reachable" in hosts.type(DOCTOR_COMMAND, code=None)[0])
     assert "its data is missing" in hosts.run(APPLY, code=4)
     run_and_wait_until_healthy(hosts, same_host)
+
     hosts.hosts["kv2"].destroy()
     hosts.type("kv --timeout 60 put shop/size large")
     run_and_wait_until_healthy(hosts, other_host)
@@ -49,16 +51,17 @@ def replace_disk_and_host(hosts: Site) -> None:
 
 def rebuild_directory(hosts: Site) -> None:
     adopt, replace_ca = commands("runbooks/lost-directory")
-    process = hosts.node_pid("kv1")
+    pid = hosts.node_pid("kv1")
     hosts.run("mv kv-production lost")
     hosts.type(adopt)
     assert hosts.run(f"{SHOP_PROFILE_VARIABLE} kv get shop/color") == "red"
+
     hosts.run("cp kv-production/ca/ca.pem shop-credentials/")
     run_and_wait_until_healthy(hosts, replace_ca)
     assert hosts.run(f"{SHOP_PROFILE_VARIABLE} kv get shop/color") == "red"
     assert "has been replaced" in hosts.run("kv cluster adopt kv1 --dir lost", code=4)
     hosts.run("! KV_CONFIG=lost/admin.toml kv get shop/color --cacert kv-production/ca/ca.pem")
-    assert hosts.node_pid("kv1") == process
+    assert hosts.node_pid("kv1") == pid
 
 
 def lose_majority(hosts: Site) -> None:
@@ -66,10 +69,12 @@ def lose_majority(hosts: Site) -> None:
     hosts.type(f"kv cluster add kv5\n{APPLY}")
     wait_for(lambda: "4 of 4 voters reachable" in hosts.run(DOCTOR_COMMAND, code=None))
     hosts.run("kv --timeout 60 snapshot save newest.kvsnap")
+
     stop(hosts, "kv1")
     hosts.run("kv --timeout 60 put last/quorum kept")
     hosts.hosts["kv3"].shell("systemctl stop kvstore@kv3 test-sshd")
     stop(hosts, "kv4", "kv5")
+
     for name in ("kv1", "kv5"):
         hosts.hosts[name].shell(f"systemctl start kvstore@{name}")
         hosts.run(f"kv --timeout 60 put last/{name} kept --level one --endpoints https://{name}:8480")
@@ -88,22 +93,23 @@ def replace_majority(hosts: Site) -> None:
     assert [hosts.run(f"kv get last/{key}") for key in ("quorum", "kv1", "kv5")] == ["kept"] * 3
     assert hosts.type(f"{SHOP_PROFILE_VARIABLE} kv get shop/size") == ["large"]
     assert "kv_raft_has_leader 1" in hosts.get("kv4", "metrics")
+
     hosts.hosts["kv3"].shell("systemctl start kvstore@kv3")  # the lost host is back
     wait_for(lambda: "fenced" in hosts.hosts["kv3"].shell("systemctl status kvstore@kv3 --lines=0"))
     stop(hosts, "kv3")
     for name in ("kv1", "kv4", "kv5"):
-        assert (
-            hosts.hosts[name].shell("find ~ops /tmp /var/tmp /var/lib/kvstore -name '*.pyz' -o -name 'backup.kvsnap'")
-            == ""
-        )
+        find_leftovers = "find ~ops /tmp /var/tmp /var/lib/kvstore -name '*.pyz' -o -name 'backup.kvsnap'"
+        assert hosts.hosts[name].shell(find_leftovers) == ""
 
 
 def renew_expired_certificates(hosts: Site) -> None:
+    # Certificates for one day are backdated, so that they expire in 45 s.
     earlier = "a._now = lambda now=a._now: now() - datetime.timedelta(days=1, seconds=-45)"
     renew = "Directory.open(pathlib.Path('kv-production')).write(renew_days=1)"
     imports = "import datetime, pathlib, kvstore.tls.authority as a; from kvcluster.production.directory import *"
     hosts.run(f'python -c "{imports}; {earlier}; {renew}"; {APPLY}')
-    wait_for(lambda: "expired" in hosts.run("sleep 5; kv get shop/size", code=None), 120)
+
+    wait_for(lambda: "expired" in hosts.run("sleep 5; kv get shop/size", code=None), within_s=120)
     assert "First run: kv cluster renew" in hosts.run(APPLY, code=4)
     hosts.hosts["kv4"].shell("! systemctl restart kvstore@kv4")
     run_and_wait_until_healthy(hosts, *commands("runbooks/expired-certificates"))

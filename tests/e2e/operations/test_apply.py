@@ -15,6 +15,7 @@ from tests.support.releases import RELEASE_0_11, source_archive
 from tests.support.steady import wait_for
 
 NAMES = ("kv1", "kv2", "kv3")
+OLD_LEVEL = 8  # the feature level of 0.11.0
 UPGRADE, HOLD, ROLLBACK, FINALIZE = (
     block.text for block in blocks("docs/operations/upgrades.md") if block.language == "sh"
 )
@@ -70,13 +71,14 @@ def install_last_release(hosts: Site) -> None:
 
 
 def roll_back_a_node_that_does_not_start(hosts: Site) -> None:
-    before = pids(hosts)
+    pids_before = pids(hosts)
     hosts.run("kv cluster set encryption_key_file=/etc/missing")
     assert "encryption_key_file: (default) -> /etc/missing" in hosts.run(f"{APPLY} --dry-run")
-    assert pids(hosts) == before
+    assert pids(hosts) == pids_before
+
     assert hosts.run(APPLY, code=4).endswith("runs with its previous software and settings, and is ready\n")
-    assert sum(old != new for old, new in zip(before, pids(hosts), strict=True)) == 1
-    assert known_levels(hosts) == [8, 8, 8]
+    assert sum(old != new for old, new in zip(pids_before, pids(hosts), strict=True)) == 1
+    assert known_levels(hosts) == [OLD_LEVEL] * 3
     hosts.run("kv cluster set encryption_key_file=")
 
 
@@ -84,17 +86,19 @@ def upgrade_and_go_back(hosts: Site) -> None:
     assert is_from_old_installer(hosts)
     hosts.run("cp -a kv-production copy")
     hosts.type(HOLD)
+
     hosts.run("rm -r kv-production; mv copy kv-production")
     assert "is out of date" in hosts.run(APPLY, code=4)
     hosts.run("kv cluster adopt kv2; rm kv-production/previous-software.json kv-production/state.json")
     assert "previous-software.json is missing" in hosts.run(APPLY, code=2)
     hosts.run("kv cluster adopt kv2")
-    assert (feature_level(hosts), known_levels(hosts)) == (8, [LEVEL] * 3)
+    assert (feature_level(hosts), known_levels(hosts)) == (OLD_LEVEL, [LEVEL] * 3)
     assert "the upgrade is on hold" in hosts.run(APPLY)
+
     assert ".whl" not in hosts.type(ROLLBACK)[0]  # the hosts still have it
     assert not is_from_old_installer(hosts)
     assert hosts.run(APPLY).count("is up to date") == 3
-    assert known_levels(hosts) == [8, 8, 8]
+    assert known_levels(hosts) == [OLD_LEVEL] * 3
 
 
 def upgrade_for_good(hosts: Site) -> None:
@@ -106,11 +110,12 @@ def upgrade_for_good(hosts: Site) -> None:
 
 def keep_the_majority(hosts: Site) -> None:
     hosts.hosts["kv3"].shell("systemctl stop kvstore@kv3 test-sshd")
-    before = pids(hosts)
+    pids_before = pids(hosts)
     hosts.run("kv cluster set slow_request_ms=900")
     assert "would take the majority away: kv3" in hosts.run(APPLY, code=4)
     assert "would take the majority away: kv3" in install_by_hand(hosts, "kv1", code=4)
-    assert pids(hosts) == before
+    assert pids(hosts) == pids_before
+
     hosts.hosts["kv3"].shell("systemctl start test-sshd")
     assert "[1/3] kv3" in hosts.run(APPLY)
 
@@ -120,6 +125,7 @@ def survive_a_killed_installer(hosts: Site) -> None:
     kv1 = hosts.hosts["kv1"]
     killer = '#!/bin/sh\n[ $1 != restart ] || { rm $0; kill -9 $PPID; }\nexec /bin/systemctl "$@"\n'
     kv1.run("cat > /usr/local/bin/systemctl; chmod 755 /usr/local/bin/systemctl", stdin=killer)
+
     hosts.run("kv cluster set kv1:encryption_key_file=/etc/missing")
     assert "Rolled back" not in hosts.run(APPLY, code=None)
     assert "/etc/missing" in kv1.shell("cat /etc/kvstore/kv1/kvstore.toml")
@@ -128,15 +134,17 @@ def survive_a_killed_installer(hosts: Site) -> None:
 
 
 def refuse_mistakes(hosts: Site) -> None:
-    before = pids(hosts)
+    pids_before = pids(hosts)
     assert "this host has the node kv2" in install_by_hand(hosts, "kv1", on="kv2", code=4)
     assert "is a serving member" in install_by_hand(hosts, "kv1", "--uninstall", code=4)
+
     hosts.hosts["kv1"].shell("ln -sfn /var/tmp /srv/link")
     for folder, code, message in (("/srv/link/backups", 2, "hides /var/tmp"), ("/srv", 4, "cannot write there")):
         assert message in hosts.run(f"kv cluster set backup_dir={folder}; {APPLY}", code=code)
     hosts.run("kv cluster set backup_dir=")
+
     assert "EMPTY cluster" in hosts.run(f"kv cluster init kv1 kv2 kv3 --dir other; {APPLY} --dir other", code=4)
-    assert pids(hosts) == before
+    assert pids(hosts) == pids_before
 
 
 def restart_with_systemctl(hosts: Site) -> None:
@@ -148,9 +156,11 @@ def restart_with_systemctl(hosts: Site) -> None:
 def enter_a_password_for_sudo(hosts: Site) -> None:
     for name in ("kv2", "kv3"):
         hosts.hosts[name].shell(f"echo '{OPERATOR}:a secret' | chpasswd; sed -i s/NOPASSWD:// /etc/sudoers.d/operator")
+
     assert "kv2: sudo needs a password" in hosts.run(APPLY, code=2)
     assert "has refused the password" in hosts.run(f"echo wrong | {APPLY} --sudo-password-file -", code=6)
     hosts.run(f"echo a secret | {APPLY} --sudo-password-file -")
+
     printed = hosts.run(f"python -c '{TYPE_PASSWORDS}' {APPLY}")
     assert re.findall(r"Password for sudo on (\w+)", printed) == ["kv2", "kv2"]
     assert "a secret" not in printed

@@ -41,9 +41,11 @@ class Writer:
             count += 1
             key = b"%02d-%d" % (number, count % 40)
             value = b"%d" % count * 20
-            self.acknowledged[(await self._client.put(key, value)).revision or 0] = (key, value)
+            written = await self._client.put(key, value)
+            self.acknowledged[written.revision or 0] = (key, value)
             if count % 5 == 0:
-                self.acknowledged[(await self._client.delete(key)).revision or 0] = (key, None)
+                deleted = await self._client.delete(key)
+                self.acknowledged[deleted.revision or 0] = (key, None)
 
     async def wait_for_writes(self, count: int) -> None:
         """Wait until this many writes are acknowledged."""
@@ -82,6 +84,7 @@ def restored_cluster(kv: Kv, backup: Path, directory: Path) -> Iterator[Cluster]
         others = [f"--peer={other.name}={other.peer}" for other in topology.nodes if other is not node]
         member = ["--name", node.name, "--listen-peer", node.peer, "--cluster-token", topology.token, *others]
         kv("snapshot", "restore", str(backup), "--data-dir", str(topology.data_dir(node.name)), *member)
+
     cluster = Cluster(topology, env=STEADY)
     try:
         cluster.up()
@@ -101,21 +104,25 @@ async def test_a_backup_under_load_restores_to_the_state_at_its_revision(
     cluster = steady_cluster(3)
     kv = Kv(cluster.endpoints, monkeypatch, capfdbinary)
     backup = tmp_path / "store.kvsnap"
+
     async with AsyncClient(cluster.endpoints, timeout_s=PATIENCE_S, batching=True) as client:
         writer = Writer(client)
         started_at = time.monotonic()
         writing = [asyncio.create_task(writer.run(number)) for number in range(WRITERS)]
         await writer.wait_for_writes(3_000)
+
         await asyncio.to_thread(kv, "snapshot", "save", str(backup))
         writes_at_backup = len(writer.acknowledged)
         await writer.wait_for_writes(writes_at_backup + 1_000)
         writer.stopped = True
         await asyncio.gather(*writing)
         record_property("writes_per_s", round(len(writer.acknowledged) / (time.monotonic() - started_at)))
+
         backup_info, _ = verify(OsDisk(), str(backup))
         assert 3_000 <= backup_info.revision <= writes_at_backup + WRITERS
         expected = writer.state_at(backup_info.revision)
         assert await read_state(client, backup_info.revision) == expected
+
     with restored_cluster(kv, backup, tmp_path / "new") as new:
         async with AsyncClient(new.endpoints, timeout_s=PATIENCE_S) as client:
             assert await read_state(client) == expected
@@ -123,11 +130,13 @@ async def test_a_backup_under_load_restores_to_the_state_at_its_revision(
             with again.open("wb") as file:
                 await client.backup(file)
             assert verify(OsDisk(), str(again))[0].digest == backup_info.digest
+
             with pytest.raises(Compacted):
                 async with client.watch(prefix=b"", start=backup_info.revision) as watch:
                     await anext(watch)
             first = await client.put(b"first", b"write", level="all")
             assert first.revision > backup_info.revision + REVISIONS_SKIPPED
+
         assert len({view["cluster_id"] for view in new.views().values() if view} - {None}) == 1
         assert {view["cluster_id"] for view in new.views().values() if view} != {
             view["cluster_id"] for view in cluster.views().values() if view
@@ -140,41 +149,47 @@ def test_manual_backup_is_saved_verified_and_restored(
     cluster = steady_cluster(3)
     kv = Kv(cluster.endpoints, monkeypatch, capfdbinary)
     kv("put", "color", "red")
-    kept = kv("put", "one", "x", "--level", "one", "-o", "raw").strip()
-    kv("receipt", kept, "--wait")
+    kept_receipt = kv("put", "one", "x", "--level", "one", "-o", "raw").strip()
+    kv("receipt", kept_receipt, "--wait")
     with Client(cluster.endpoints) as client:
         client.add_group("orders", "billing", after="0")
         first, second, third = (client.publish("orders", {"n": str(number)}) for number in range(3))
         client.consume("orders", "billing", "worker", limit=2)
         client.acknowledge("orders", "billing", [first])
+
     saved = kv.json("snapshot", "save", str(tmp_path / "a"))
     assert (saved["keys"], saved["streams"], saved["members"]) == (3, 1, ["n1", "n2", "n3"])
     assert kv.json("snapshot", "verify", str(tmp_path / "a")) == saved
     assert (tmp_path / "a").stat().st_mode & 0o077 == 0
-    lost = kv("put", "after", "y", "--level", "one", "-o", "raw").strip()
+
+    lost_receipt = kv("put", "after", "y", "--level", "one", "-o", "raw").strip()
     with Client(cluster.endpoints) as client, (tmp_path / "b").open("wb") as file:
         size = client.backup(file, level="one")
     assert size == (tmp_path / "b").stat().st_size
+
     data = (tmp_path / "a").read_bytes()
     (tmp_path / "torn").write_bytes(data[:-40])
     kv("snapshot", "verify", str(tmp_path / "torn"), code=7)
     kv("snapshot", "restore", str(tmp_path / "torn"), "--data-dir", str(tmp_path / "d"), code=7)
+
     with restored_cluster(kv, tmp_path / "a", tmp_path / "new") as new:
         endpoint_flags = ("--endpoints", ",".join(new.endpoints))
         assert kv("get", "color", *endpoint_flags) == "red"
         kv("put", "one", "again", "--level", "one", *endpoint_flags)
-        assert kv.json("receipt", kept, *endpoint_flags)["state"] == "committed"
-        assert kv.json("receipt", lost, *endpoint_flags, code=5)["reason"] == "lost"
+        assert kv.json("receipt", kept_receipt, *endpoint_flags)["state"] == "committed"
+        assert kv.json("receipt", lost_receipt, *endpoint_flags, code=5)["reason"] == "lost"
+
         with Client(new.endpoints) as client:
             assert [event.id for event in client.events("orders", after="0")] == [first, second, third]
-            left = client.consume("orders", "billing", "another", idle_s=0)
-            assert [(event.id, event.deliveries) for event in left] == [(second, 2)]
+            reclaimed = client.consume("orders", "billing", "another", idle_s=0)
+            assert [(event.id, event.deliveries) for event in reclaimed] == [(second, 2)]
             assert [event.id for event in client.consume("orders", "billing", "another")] == [third]
             assert client.publish("orders", {"n": "3"}) > third
+
         for _ in range(3):  # the epochs of the new directory overtake those of the old one
             new.restart("n1")
         kv("put", "one", "more", "--level", "one", *endpoint_flags)
-        assert kv.json("receipt", lost, *endpoint_flags, code=5)["reason"] == "lost"
+        assert kv.json("receipt", lost_receipt, *endpoint_flags, code=5)["reason"] == "lost"
         kv("get", "color", "--revision", "1", *endpoint_flags, code=7)
         kv("snapshot", "restore", str(tmp_path / "a"), "--data-dir", str(new.topology.data_dir("n1")), code=7)
 
@@ -185,13 +200,14 @@ def test_surviving_member_becomes_a_cluster_that_others_join(
 ) -> None:
     cluster = steady_cluster(3)
     kv = Kv(cluster.endpoints, monkeypatch, capfdbinary)
-    written = kv.json("put", "color", "red", "--level", "all")["revision"]
+    revision = kv.json("put", "color", "red", "--level", "all")["revision"]
     for name in ("n2", "n3"):
         cluster.kill(name)
     node = cluster.topology.node("n1")
-    old = cluster.topology.data_dir("n1")
+    old_data_dir = cluster.topology.data_dir("n1")
     pending_receipt = kv("put", "mine", "pending", "--level", "one", "-o", "raw", "--endpoints", node.http).strip()
-    recover = ["member", "recover", str(old), "--name", "n1", "--data-dir", str(tmp_path / "n1")]
+
+    recover = ["member", "recover", str(old_data_dir), "--name", "n1", "--data-dir", str(tmp_path / "n1")]
     joiners = ExtraNodes(tmp_path, STEADY)
     recover += ["--listen-peer", joiners.reserve_addresses("n1")]
     kv(*recover, "--yes", code=7)  # refused while the node runs
@@ -200,6 +216,7 @@ def test_surviving_member_becomes_a_cluster_that_others_join(
     assert not (tmp_path / "n1").exists()
     kv(*recover, stdin="y\n")
     kv(*recover, "--yes", code=7)  # the directory is no longer empty
+
     try:
         joiners.start("n1")
         endpoint_flags = ("--endpoints", joiners.http["n1"])
@@ -208,13 +225,15 @@ def test_surviving_member_becomes_a_cluster_that_others_join(
         assert kv("get", "mine", *endpoint_flags) == "pending"
         receipt = kv.json("receipt", pending_receipt, "--wait", *endpoint_flags)
         assert receipt["state"] == "committed"
-        assert receipt["revision"] > written
-        assert kv.json("put", "next", "x", *endpoint_flags)["revision"] > written + REVISIONS_SKIPPED
+        assert receipt["revision"] > revision
+        assert kv.json("put", "next", "x", *endpoint_flags)["revision"] > revision + REVISIONS_SKIPPED
+
         for name in ("n4", "n5"):
             kv("member", "add", name, joiners.reserve_addresses(name), *endpoint_flags)
             joiners.start(name, joiners.http["n1"])
             wait_for(lambda: kv.json("status", *endpoint_flags)["members"][-1]["voter"])
         assert kv.json("put", "color", "blue", "--level", "all", *endpoint_flags)["acked"] == 3
+
         # A returning member of the lost cluster is not accepted.
         cluster.start("n2")
         assert [member["name"] for member in kv.json("status", *endpoint_flags)["members"]] == ["n1", "n4", "n5"]
@@ -239,6 +258,7 @@ def test_nodes_make_scheduled_backups(steady_cluster: ClusterFactory, tmp_path: 
 
         wait_for(old_backups_are_pruned)
     cluster.down()
+
     left = sorted(path.name for path in target.iterdir())
     assert "mine" in left
     for name in ("n1", "n2", "n3"):
@@ -254,6 +274,7 @@ def test_failed_backup_raises_an_alarm(kv_cluster: ClusterFactory, tmp_path: Pat
     cluster = kv_cluster(1, env={"KV_BACKUP_DIR": str(tmp_path / "file" / "backups"), "KV_BACKUP_EVERY_S": "1"})
     with Client(cluster.endpoints) as client:
         wait_for(lambda: [alarm["code"] for alarm in client.cluster_document()["alarms"]] == ["backup_failed"])
+
         (tmp_path / "file").unlink()
         wait_for(lambda: client.cluster_document()["alarms"] == [])
     assert [path.suffix for path in (tmp_path / "file" / "backups").iterdir()] == [".kvsnap"]

@@ -26,7 +26,7 @@ def wait_until_not_ready(cluster: Cluster, names: list[str], reason: str) -> Non
 
     def reported() -> bool:
         with pytest.raises(NotReady) as error:
-            cluster.wait_ready(names, 1.0)
+            cluster.wait_ready(names, timeout_s=1.0)
         return reason in str(error.value)
 
     wait_for(reported)
@@ -39,9 +39,11 @@ async def test_wiped_majority_waits_for_the_surviving_member(kv_cluster: Cluster
     lost = [name for name in cluster.topology.names if name != survivor]
     async with AsyncClient(cluster.topology.endpoints) as client:
         await put_everywhere(client, b"kept", b"1")
+
     lose_disks(cluster, *lost)
     for name in lost:
         cluster.start(name)
+
     for name in lost:
         await wait_for_log(cluster, name, "first_election_waits")
         async with AsyncClient([cluster.topology.node(name).http]) as client:
@@ -64,15 +66,17 @@ async def test_new_cluster_names_missing_members_and_can_proceed_without_them(kv
     for name in present:
         await wait_for_log(cluster, name, "first_election_waits")
     wait_until_not_ready(cluster, present, f"waits for {missing}")
+
     forced = Cluster.open(cluster.topology.directory, env={"KV_BOOTSTRAP_INCOMPLETE": "true"})
     for name in present:
         forced.kill(name)
         forced.start(name)
-    forced.wait_ready(present, 20.0)
+    forced.wait_ready(present, timeout_s=20.0)
     async with AsyncClient([cluster.topology.node(name).http for name in present]) as client:
         assert (await client.put(b"k", b"v")).outcome == "committed"
+
     cluster.start(missing)
-    cluster.wait_ready([missing], 20.0)
+    cluster.wait_ready([missing], timeout_s=20.0)
     async with AsyncClient([cluster.topology.node(missing).http]) as client:
         assert await client.get_value(b"k") == b"v"
         await put_everywhere(client, b"k", b"w")

@@ -27,7 +27,8 @@ pytestmark = pytest.mark.long
 
 class InstalledNodes:
     def __init__(self, kv: Kv, ports: dict[str, int]) -> None:
-        self.kv, self.ports = kv, ports
+        self.kv = kv
+        self.ports = ports
         self.running: dict[str, subprocess.Popen[bytes]] = {}
 
     def install(self, name: str, *flags: str) -> None:
@@ -63,6 +64,7 @@ def nodes(
     flags += [f"--set={variable.removeprefix('KV_').lower()}={value}" for variable, value in STEADY.items()]
     nodes.kv("cluster", "init", "127.0.0.1", "127.0.0.2", "127.0.0.3", *flags, "--set", "n1:workers=1")
     monkeypatch.setenv("KV_CONFIG", str(tmp_path / "kv-production" / "admin.toml"))
+
     try:
         for name in ("n1", "n2", "n3"):
             nodes.install(name)
@@ -107,7 +109,9 @@ def test_members_are_added_removed_and_replaced_and_a_survivor_is_restored(nodes
 
 def test_the_ca_is_replaced_while_the_nodes_run(nodes: InstalledNodes, tmp_path: Path) -> None:
     (block,) = (each for each in blocks("docs/operations/tls.md") if "kv-production/ca" in each.text)
-    old_ca, env = Path("kv-production/ca/ca.pem").read_text(), environment_with_kv(tmp_path)
+    old_ca = Path("kv-production/ca/ca.pem").read_text()
+    env = environment_with_kv(tmp_path)
+
     for rounds, line in enumerate(block.text.splitlines(), 1):
         subprocess.run(["bash", "-ec", line], env=env, check=True)
         for name in nodes.running:
@@ -116,6 +120,7 @@ def test_the_ca_is_replaced_while_the_nodes_run(nodes: InstalledNodes, tmp_path:
             wait_for(lambda log=log, rounds=rounds: log.read_text().count('"certificates_reloaded", "level"') >= rounds)
         nodes.wait_until_healthy()
     assert old_ca not in Path("n1/etc/kvstore/n1/ca.pem").read_text()
+
     nodes.kill("n2")
     nodes.install("n2")
     nodes.wait_until_healthy()

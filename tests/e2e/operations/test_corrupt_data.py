@@ -42,26 +42,31 @@ def assert_refused_start(result: subprocess.CompletedProcess[str], path: Path) -
 @pytest.mark.long
 async def test_changed_missing_or_truncated_journal_stops_the_start(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3)
-    await put_keys(cluster, 20)
+    await put_keys(cluster, keys=20)
     cluster.down()
+
     (segment,) = (cluster.topology.data_dir("n1") / "journal").glob("*.seg")
     offset = segment.read_bytes().index(VALUE) + 500
     flip_bit(segment, offset)
     assert assert_refused_start(serve_until_refused(cluster, "n1"), segment).endswith(".")
     flip_bit(segment, offset)
+
     whole = segment.rename(segment.with_suffix(".away"))
     assert "missing" in assert_refused_start(serve_until_refused(cluster, "n1"), segment.parent)
+
     segment.write_bytes(whole.read_bytes()[:offset])
     assert "truncated" in assert_refused_start(serve_until_refused(cluster, "n1"), segment)
+
     whole.rename(segment)
     cluster.up()
 
 
 async def test_flipped_bit_in_a_snapshot_stops_the_start(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(1, env={"KV_SNAPSHOT_LOG_BYTES": str(1 << 20), "KV_LOG_KEEP_BYTES": str(1 << 20)})
-    await put_keys(cluster, 150, 10 * VALUE)
+    await put_keys(cluster, keys=150, value=10 * VALUE)
     await eventually(lambda: any((cluster.topology.data_dir("n1") / "snapshots").glob("*.snap")))
     cluster.down()
+
     (snapshot,) = (cluster.topology.data_dir("n1") / "snapshots").glob("*.snap*")
     flip_bit(snapshot, snapshot.stat().st_size // 2)
     assert_refused_start(serve_until_refused(cluster, "n1"), snapshot)
@@ -70,16 +75,19 @@ async def test_flipped_bit_in_a_snapshot_stops_the_start(kv_cluster: ClusterFact
 @pytest.mark.long
 async def test_value_that_changed_before_its_snapshot_was_written_stops_the_node(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(1)
-    await put_keys(cluster, 3, 1_000 * VALUE)
+    await put_keys(cluster, keys=3, value=1_000 * VALUE)
     cluster.down()
+
     directory = str(cluster.topology.data_dir("n1") / "snapshots")
     info = SnapshotStore(OsDisk(), directory).latest()
     frames = list(read_snapshot(OsDisk(), info.path))
     Path(info.path).unlink()
+    # The snapshot is written again with valid checksums, and with one byte of a value changed.
     writer = SnapshotStore(OsDisk(), directory).writer(info.index, info.term, info.configuration)
     for frame in frames:
         writer.add(b"vvvw".join(frame.rsplit(b"vvvv", 1)))
     writer.commit()
+
     result = serve_until_refused(cluster, "n1")
     assert result.returncode == 7
     assert info.path in result.stderr
@@ -92,10 +100,12 @@ async def test_missing_snapshot_of_a_compacted_log_stops_the_start(kv_cluster: C
     await put_keys(cluster, 2 * SEGMENT_BYTES // VALUE_BYTES_MAX, b"v" * VALUE_BYTES_MAX)
     await eventually(lambda: not (cluster.topology.data_dir("n1") / "journal" / "0000000000000001.seg").exists())
     cluster.down()
+
     snapshots = cluster.topology.data_dir("n1") / "snapshots"
     (snapshot,) = snapshots.glob("*.snap*")
     segments = sorted((cluster.topology.data_dir("n1") / "journal").glob("*.seg"))
     assert not segments[0].name.lstrip("0").startswith("1."), "the log was never cut: the test shows nothing"
+
     snapshot.rename(snapshot.with_suffix(".away"))
     assert_refused_start(serve_until_refused(cluster, "n1"), snapshots)
 

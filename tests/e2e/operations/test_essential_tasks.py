@@ -31,7 +31,9 @@ def run_with_a_bug(method, endpoint, *arguments):
 def test_node_exits_if_leases_cannot_expire(tmp_path):
     http, peer = (f"127.0.0.1:{port}" for port in reserved_ports(2, tmp_path))
     options = ("--data-dir", tmp_path / "data", "--listen", http, "--listen-peer", peer)
+
     node = run_with_a_bug("kvstore.node.leases.leases.LeaseKeeper._run_as_leader", http, "serve", *options)
+
     assert "task broken (leases) failed" in node.stderr
     assert "planted bug" in node.stderr
     assert node.returncode == EXIT_INTERNAL
@@ -41,6 +43,8 @@ def test_node_exits_if_leases_cannot_expire(tmp_path):
 def test_agent_exits_if_it_cannot_supervise_its_processes(tmp_path):
     store, http = (f"127.0.0.1:{port}" for port in reserved_ports(2, tmp_path))
     options = ("--data-dir", tmp_path / "data", "--name", "host", "--listen", http)
+
     agent = run_with_a_bug("kvfleet.process.runner.Runner._run", store, "agent", *options)
+
     assert "task broken (runner) failed" in agent.stderr
     assert agent.returncode == EXIT_INTERNAL

@@ -20,9 +20,7 @@ VALUE = b"v" * VALUE_BYTES_MAX
 
 
 def limit_file_size(cluster: Cluster, names: list[str], size: int = SEGMENT_BYTES - 1) -> None:
-    """Simulate a full disk without privileges: these nodes cannot allocate a new journal segment, but existing ones
-    still work.
-    """
+    """Simulate a full disk without privileges: these nodes can write to their journal segments, but allocate none."""
     for name in names:
         process = cluster.process(name)
         assert process is not None
@@ -36,6 +34,7 @@ async def test_majority_with_full_disks_refuses_only_puts_and_recovers_without_r
     leader = cluster.wait_leader()
     full = [name for name in cluster.topology.names if name != leader]
     acknowledged = []
+
     async with AsyncClient(cluster.topology.endpoints, timeout_s=20) as client:
         limit_file_size(cluster, full)
         refused: StorageFull | None = None
@@ -47,6 +46,7 @@ async def test_majority_with_full_disks_refuses_only_puts_and_recovers_without_r
             except StorageFull as error:
                 refused = error
                 break
+
         assert refused is not None, "the disks never filled up: the test shows nothing"
         assert refused.outcome == "not_applied"
         assert len(acknowledged) * VALUE_BYTES_MAX > SEGMENT_BYTES // 2
@@ -63,6 +63,7 @@ async def test_majority_with_full_disks_refuses_only_puts_and_recovers_without_r
             except StorageFull:
                 assert time.monotonic() < deadline
                 await asyncio.sleep(0.05)  # free space is noticed at a heartbeat, which cannot be observed
+
         for name in cluster.topology.names:
             async with AsyncClient([cluster.topology.node(name).http], timeout_s=PATIENCE_S) as node_client:
                 for key in acknowledged:
@@ -76,11 +77,13 @@ async def test_one_full_disk_does_not_stop_the_cluster(kv_cluster: ClusterFactor
     cluster = kv_cluster(3)
     leader = cluster.wait_leader()
     victim = next(name for name in cluster.topology.names if (name == leader) is victim_leads)
+
     async with AsyncClient(cluster.topology.endpoints, timeout_s=20) as client:
         limit_file_size(cluster, [victim])
         for number in range(4 * SEGMENT_BYTES // VALUE_BYTES_MAX):
             await client.put(b"key%d" % number, VALUE)
         limit_file_size(cluster, [victim], resource.RLIM_INFINITY)
         await client.put(b"after", b"room", timeout_s=PATIENCE_S)
+
     async with AsyncClient([cluster.topology.node(victim).http], timeout_s=PATIENCE_S) as node_client:
         assert await node_client.get_value(b"after") == b"room"

@@ -98,6 +98,7 @@ def test_three_nodes_of_the_image_fail_over_and_stop_cleanly(hosts, image, tmp_p
         host.run("sh", "-ec", MOUNT_ROOT, root)
         host.run("touch", "root/file", code=1)
         nodes.append(host.start("node", *in_container(host, *config["Entrypoint"])))
+
     for host in hosts:
         wait_until_it_succeeds(host, in_container(host, *services[host.name]["healthcheck"]["test"][1:]), env)
         assert (host.directory / "data/identity.json").stat().st_uid == 10001

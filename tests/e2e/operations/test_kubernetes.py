@@ -62,7 +62,8 @@ class Workload:
     """While its `with` block runs, creates, changes, reads, deletes and watches Kubernetes objects at `path`."""
 
     def __init__(self, plane: ControlPlane, path: str) -> None:
-        self._plane, self._path = plane, path
+        self._plane = plane
+        self._path = path
         self.acknowledged: list[tuple[str, str | None, int]] = []
         """Name, value and version of each write; None and 0 for a delete."""
         self.possible: dict[str, set[str | None]] = {}
@@ -72,7 +73,8 @@ class Workload:
         self.gaps: list[range] = []
         """Versions that the API server refused to replay, so that the watch had to list again."""
         self.watched: dict[str, str] = {}
-        self._writing, self._watching = True, True
+        self._writing = True
+        self._watching = True
         self._writer = threading.Thread(target=self._write, daemon=True)
         self._watcher = threading.Thread(target=self._watch, daemon=True)
 
@@ -84,7 +86,8 @@ class Workload:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._writing = self._watching = False
+        self._writing = False
+        self._watching = False
         self._writer.join(WAIT_S)
         self._watcher.join(WAIT_S)
 
@@ -97,7 +100,8 @@ class Workload:
             for number in itertools.count():
                 name = f"object-{number}"
                 self.possible[name] = {None}
-                for method, value in (("POST", "1"), ("PATCH", "2"), ("DELETE", None))[: 2 + number % 2]:
+                changes = (("POST", "1"), ("PATCH", "2"), ("DELETE", None))
+                for method, value in changes[: 2 + number % 2]:  # every second object is deleted
                     if not self._writing:
                         return
                     if not self._change(api, method, name, value):
@@ -113,6 +117,7 @@ class Workload:
             return False
         if status >= 300:
             return False
+
         self.possible[name] = {value}
         self.acknowledged.append((name, value, 0 if value is None else resource_version(written)))
         with suppress(*NETWORK_ERRORS):
@@ -146,22 +151,22 @@ class Workload:
             status, listed = api.request("GET", self._path)
         if status == 200:
             self.gaps.append(range(self._version + 1, resource_version(listed) + 1))
-            self._version, self.watched = resource_version(listed), written_values(listed["items"])
+            self._version = resource_version(listed)
+            self.watched = written_values(listed["items"])
 
     def check(self, api: Api) -> None:
-        """Stops writing, and asserts that no acknowledged write was lost, no read was stale, and the watch saw each
-        write once.
-        """
+        """Stop writing. Assert that no acknowledged write was lost, no read was stale, and each was watched once."""
         self._writing = False
         self._writer.join(WAIT_S)
         api.request_ok("POST", self._path, {"metadata": {"name": "last", "annotations": {"value": "last"}}})
         wait_for("the last event", lambda: "last" in self.watched)
+
         stored = written_values(api.request_ok("GET", self._path)["items"])
-        assert {
-            name: stored.get(name) for name, allowed in self.possible.items() if stored.get(name) not in allowed
-        } == {}
+        wrong = {name: stored.get(name) for name, allowed in self.possible.items() if stored.get(name) not in allowed}
+        assert wrong == {}
         assert self.stale == []
         assert self.watched == stored
+
         versions = [version for _, _, version in self.events]
         assert versions == sorted(set(versions))
         seen = {(name, value, 0 if value is None else version) for name, value, version in self.events}
@@ -177,6 +182,7 @@ def test_nothing_acknowledged_is_lost_and_no_event_is_missed_while_nodes_die(
     names = cluster.topology.names
     # Secrets are watched at the store itself, ConfigMaps at the API server's cache.
     plane = ControlPlane(kubernetes_bin, tmp_path / "plane", [*flags, "--watch-cache-sizes=secrets#0"])
+
     with (
         plane,
         FakeKubelet(plane),
@@ -213,13 +219,15 @@ def test_api_server_handles_large_objects_compaction_and_a_restore(
     kv_cluster: ClusterFactory, kubernetes_bin: Path, tmp_path: Path
 ) -> None:
     cluster, flags = store_for_kubernetes(kv_cluster, tmp_path)
-    tls, backup = cluster.topology.tls, str(tmp_path / "backup.kvsnap")
+    tls = cluster.topology.tls
+    backup = str(tmp_path / "backup.kvsnap")
     assert tls is not None
     as_api_server = ["--endpoints", ",".join(cluster.endpoints), "--cacert", str(tls.ca)]
     as_api_server += ["--cert", flags[2].partition("=")[2], "--key", flags[3].partition("=")[2]]
     plane = ControlPlane(
         kubernetes_bin, tmp_path / "plane", [*flags, "--etcd-compaction-interval=3s"], controllers=False
     )
+
     with plane, closing(plane.api()) as api:
         largest = {"metadata": {"name": "largest"}, "data": {"a": "x" * (1 << 20)}}
         created = api.request_ok("POST", CONFIG_MAPS, largest)

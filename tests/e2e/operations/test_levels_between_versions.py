@@ -30,15 +30,17 @@ def old_and_new_cluster(release, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", [RELEASE_0_13, RELEASE_0_15])
+@pytest.mark.parametrize("release", [RELEASE_0_13, RELEASE_0_15], ids=["0.13.0", "0.15.0"])
 @pytest.mark.parametrize("upgraded", [["n1"], ["n1", "n2"]], ids=["one new", "two new"])
 def test_reads_show_the_writes_of_members_of_another_version(tmp_path, release, upgraded):
     topology, old, new = old_and_new_cluster(release, tmp_path)
     clients = [Client([endpoint], timeout_s=30) for endpoint in topology.endpoints]
+
     try:
         for name in upgraded:
             new.start(name)
         old.up()
+
         for leader in ("n1", "n3"):
             clients[0].transfer_leader(leader)
             for number, (writer, reader, (write_level, read_level)) in enumerate(product(clients, clients, LEVELS)):

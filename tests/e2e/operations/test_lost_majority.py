@@ -39,6 +39,7 @@ async def test_a_write_without_a_majority_is_refused_at_once(kv_cluster: Cluster
     names = cluster.topology.names
     with Client(cluster.endpoints, timeout_s=30) as before:
         before.put(b"before", b"1")
+
     leader = cluster.wait_leader()
     survivor = leader if survivor_leads else next(name for name in names if name != leader)
     endpoint = cluster.topology.node(survivor).http

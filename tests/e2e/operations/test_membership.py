@@ -55,14 +55,16 @@ async def test_cluster_grows_and_shrinks_under_load_despite_a_kill(
     steady_cluster: ClusterFactory, extra_nodes: ExtraNodes
 ) -> None:
     cluster = steady_cluster(3)
-    first = cluster.topology.endpoints
+    founders = cluster.topology.endpoints
     ledger = Ledger()
-    async with AsyncClient(first, timeout_s=20) as client, load(first, ledger, seed=5):
+
+    async with AsyncClient(founders, timeout_s=20) as client, load(founders, ledger, seed=5):
         for name in ("n4", "n5"):
             await client.add_member(name, extra_nodes.reserve_addresses(name))
-            extra_nodes.start(name, first[0])
+            extra_nodes.start(name, founders[0])
             await wait_for_view(client, lambda view, name=name: name in voters(view))
         await eventually(lambda: len(ledger) > 500)
+
         leader = cluster.wait_leader()
         cluster.kill(leader)
         await wait_for_view(client, lambda view: view["leader"] not in (None, leader))
@@ -70,11 +72,13 @@ async def test_cluster_grows_and_shrinks_under_load_despite_a_kill(
             await client.remove_member(leader)
         assert await client.remove_member(leader, force=True) is None
         cluster.start(leader)
+
         other = next(name for name in cluster.topology.names if name != leader)
         assert await client.remove_member(other) == 0
         # Query a remaining member: a removed one is not notified of its removal.
         async with AsyncClient([extra_nodes.http["n4"]]) as staying:
             view = await wait_for_view(staying, lambda view: len(view["members"]) == 3 and view["leader"])
+
     remaining = {member["name"]: member["http"] for member in view["members"]}
     assert {"n4", "n5"} < set(remaining)
     report = await audit_by_range(ledger, remaining, [b"load/"])
@@ -87,12 +91,14 @@ async def test_single_node_adds_a_member_without_a_restart(extra_nodes: ExtraNod
     async with AsyncClient([extra_nodes.http["n1"]], timeout_s=20) as client:
         await wait_for_view(client, lambda view: view["leader"] == "n1")
         await client.put(b"from", b"before")
+
         host, port = extra_nodes.peer["n1"].rsplit(":", 1)
         with socket.create_server((host, int(port))):  # a node that is alone leaves its port to others
             await client.add_member("n2", extra_nodes.reserve_addresses("n2"))
             extra_nodes.start("n2", join=extra_nodes.http["n1"])
             await extra_nodes.wait_for_log("n1", "cannot_listen_for_peers")
             assert (await client.put(b"while", b"no peer can connect")).outcome == "committed"
+
         await wait_for_view(client, lambda view: voters(view) == ["n1", "n2"])
         async with AsyncClient([extra_nodes.http["n2"]], timeout_s=20) as other:
             assert await other.get_value(b"from") == b"before"
@@ -106,8 +112,10 @@ async def test_a_wiped_directory_is_refused_under_its_old_name(steady_cluster: C
     leader = cluster.leader()
     assert leader is not None
     victim = next(name for name in cluster.topology.names if name != leader)
+
     async with AsyncClient([node.http for node in cluster.topology.nodes if node.name != victim]) as client:
         await client.put(b"kept", b"1", level="all")
+
         cluster.kill(victim)
         shutil.rmtree(cluster.topology.data_dir(victim))
         cluster.start(victim)
@@ -118,10 +126,12 @@ async def test_a_wiped_directory_is_refused_under_its_old_name(steady_cluster: C
             return not wiped_member["reachable"] and "another data directory" in str(wiped_member["refusal"])
 
         await wait_for_view(client, refused)
+
         # The doctor advises replacing the member, not starting it.
         output = await asyncio.to_thread(kv, "--endpoints", cluster.topology.node(leader).http, "doctor")
         assert f"kv member remove {victim} --force; then kv member add" in output.stdout
         assert (await client.put(b"still", b"2")).outcome == "committed"
+
     # The wiped node must not report the key as absent: the write at level ALL was on its lost disk.
     async with AsyncClient([cluster.topology.node(victim).http], timeout_s=PATIENCE_S) as wiped:
         with pytest.raises(NotAVoter, match="is new"):
@@ -144,25 +154,31 @@ async def test_running_client_follows_the_cluster_when_its_members_are_replaced(
     cluster = steady_cluster(1)
     async with AsyncClient(cluster.endpoints, timeout_s=PATIENCE_S) as client:
         await client.enable_auth("root's password")
+
     login = {"user": "root", "password": "root's password", "timeout_s": PATIENCE_S}
     async with AsyncClient(cluster.endpoints, **login) as client:
-        counts, changes = await client.mirror("count/"), asyncio.Queue()
+        counts = await client.mirror("count/")
+        changes = asyncio.Queue()
         counts.on_change(changes.put_nowait)
         assert await client.increment("count/a") == 1
         await changes.get()
+
         token, _ = await client.get_token("root", "root's password")
         token_file = cluster.topology.data_dir("n1").parent / "join.token"
         token_file.write_text(token)
+
         await client.add_member("n2", extra_nodes.reserve_addresses("n2"))
         extra_nodes.start("n2", cluster.endpoints[0])
         await extra_nodes.wait_for_log("n2", "Set join_token_file")
         extra_nodes.kill("n2")
         extra_nodes.start("n2", cluster.endpoints[0], None, "--join-token-file", str(token_file))
         await wait_for_view(client, lambda view: "n2" in voters(view) and client._members.candidates)
+
         async with AsyncClient(extra_nodes.http["n2"], **login) as operator:
             await operator.transfer_leader("n2")
             await operator.remove_member("n1")
         cluster.kill("n1")
+
         assert await client.increment("count/a") == 2
         assert client.endpoints == (extra_nodes.http["n2"],)
         await asyncio.wait_for(changes.get(), PATIENCE_S)

@@ -23,26 +23,26 @@ def test_members_are_replaced_by_nodes_of_the_other_release(tmp_path, direction)
     source = unpack_source(RELEASE_0_14, tmp_path / "source")
     old = Cluster(topology, env=STEADY | {"PYTHONPATH": f"{source}:{source}/cli:{source}/cluster"})
     new = Cluster(topology, env=STEADY | {"KV_FEATURE_LEVEL_MAX": "10"})
-    before, after = (old, new) if direction == "upgrade" else (new, old)
+    starting_release, other_release = (old, new) if direction == "upgrade" else (new, old)
     n1 = topology.node("n1").http
 
     def leads(name):
         with suppress(KvError):  # refused until it is a healthy voter
             client.transfer_leader(name)
-        return before.leader() == name
+        return starting_release.leader() == name
 
     def replace(name, **start):
         client.remove_member(name)
         wait_for(lambda: "was removed" in (probe.readiness_error(topology.node(name), topology.addresses(name)) or ""))
-        before.kill(name)
+        starting_release.kill(name)
         shutil.rmtree(topology.data_dir(name))
         client.add_member(name, topology.node(name).peer)
-        after.start(name, **start)
+        other_release.start(name, **start)
         wait_for(lambda: leads(name))
         client.put(name, "replaced", level="all")
 
     try:
-        before.up()
+        starting_release.up()
         with Client([n1], timeout_s=30, discover=False) as client:
             client.put("n1", "founded")
             replace("n2")  # with the settings of a founder
@@ -51,11 +51,12 @@ def test_members_are_replaced_by_nodes_of_the_other_release(tmp_path, direction)
             assert levels[0] != levels[1] == levels[2]
 
             # Each release opens the directories of the other, and needs its vote.
-            before.restart("n2")
-            before.kill("n1")
-            after.restart("n3")
+            starting_release.restart("n2")
+            starting_release.kill("n1")
+            other_release.restart("n3")
+
         for endpoint in topology.endpoints[1:]:
             with Client([endpoint], timeout_s=30, discover=False) as client:
                 assert [client.get(name).value for name in topology.names] == [b"founded", b"replaced", b"replaced"]
     finally:
-        before.down()
+        starting_release.down()

@@ -17,15 +17,15 @@ pytestmark = [pytest.mark.long, pytest.mark.root]
 
 
 def test_the_nodes_of_the_compose_file_become_healthy_and_fail_over(hosts: list[Host], tmp_path: Path) -> None:
-    env, services = (
-        environment_with_kv(tmp_path),
-        yaml.safe_load((DEPLOY / "docker/compose.yml").read_text())["services"],
-    )
+    env = environment_with_kv(tmp_path)
+    services = yaml.safe_load((DEPLOY / "docker/compose.yml").read_text())["services"]
+
     for host in hosts:
         host.start("node", "kv", "serve", env=env | services[host.name]["environment"] | {"KV_DATA_DIR": "data"})
     for host in hosts:
         service = services[host.name]
         wait_until_it_succeeds(host, service["healthcheck"]["test"][1:], env | service["environment"])
+
     check_failover(hosts, [f"http://{host.name}:8480" for host in hosts], env)
 
 
@@ -34,11 +34,14 @@ def test_a_running_stateful_set_gets_auth_and_a_fourth_pod_as_its_instructions_s
     pods = StatefulSet(hosts, tmp_path)
     root = pods.root | {"KV_ENDPOINTS": "https://localhost:8480"}
     pods.start(0, 1, 2)
+
     hosts[0].run(*pods.command("kv auth enable"), env=root | {"KV_NEW_PASSWORD": "root's password"})
     pods.roll_out("KV_AUTH_REQUIRED", "true")
+
     hosts[0].run("sh", "-ec", manual_commands("kv member add kvstore-3").partition("kubectl")[0], env=root)
     pods.roll_out(*pods.command("kubectl set env")[-1].split("="))
     pods.start(3)
+
     endpoints = [f"https://kvstore-{number}.kvstore-peers:8480" for number in range(4)]
     for endpoint in endpoints:
         hosts[0].run("kv", "put", "name", "anonymous", "--endpoints", endpoint, env=pods.anonymous, code=6)
@@ -49,7 +52,9 @@ def test_the_pods_of_the_stateful_set_serve_only_known_users_at_all_names(hosts:
     pods = StatefulSet(hosts, tmp_path)
     pods.variables["KV_AUTH_REQUIRED"] = "true"
     pods.start(0, 1, 2)
-    anonymous, root = pods.anonymous, pods.root
+    anonymous = pods.anonymous
+    root = pods.root
+
     # `kubectl port-forward` connects to the loopback address inside the pod.
     for name in ("127.0.0.1", "localhost", "kvstore", "kvstore.default.svc", "kvstore-all.default.svc.cluster.local"):
         hosts[0].run("kv", "put", "name", name, "--endpoints", f"https://{name}:8480", env=root)

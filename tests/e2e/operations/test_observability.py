@@ -34,20 +34,21 @@ def test_a_node_exports_every_metric_of_the_table_and_no_other(tmp_path: Path) -
         "KV_BACKUP_DIR": str(tmp_path),
         "KV_ENCRYPTION_KEY_FILE": str(keys),
     }
-    cluster = bring_up(tmp_path / "c", 1, env=settings, redis=True, etcd=True, tls=True)
+    cluster = bring_up(tmp_path / "c", nodes=1, env=settings, redis=True, etcd=True, tls=True)
+
     try:
         assert cluster.tls is not None
         with Client(cluster.endpoints, tls=cluster.tls) as client:
             client.put(b"a", b"1")
         context = ssl.create_default_context(cafile=cluster.tls.cacert)
-        with urlopen(
-            f"https://{cluster.topology.nodes[0].etcd}/v3/kv/range", b'{"key":"YQ=="}', context=context
-        ) as response:
+        range_url = f"https://{cluster.topology.nodes[0].etcd}/v3/kv/range"
+        with urlopen(range_url, b'{"key":"YQ=="}', context=context) as response:
             assert b'"value":"MQ=="' in response.read()
         with urlopen(cluster.endpoints[0] + "/metrics", context=context) as response:
             text = response.read().decode()
     finally:
         cluster.down()
+
     rows = {name: row for name, row in ROWS.items() if not name.startswith("kv_worker")}  # see test_workers.py
     assert metric_names(text) == set(rows)
     for name, row in rows.items():
@@ -60,29 +61,28 @@ def test_a_node_exports_every_metric_of_the_table_and_no_other(tmp_path: Path) -
 
 
 def test_slow_request_id_is_logged_by_receiving_node_and_leader(tmp_path: Path) -> None:
-    cluster = bring_up(tmp_path / "c", 3, env={**STEADY, "KV_SLOW_REQUEST_MS": "40"}, program=fault_agent.PROGRAM)
+    cluster = bring_up(tmp_path / "c", nodes=3, env={**STEADY, "KV_SLOW_REQUEST_MS": "40"}, program=fault_agent.PROGRAM)
     try:
         leader = cluster.wait_leader()
         follower = next(node for node in cluster.topology.nodes if node.name != leader)
         for name in cluster.topology.names:
             fault_agent.send_command(cluster, name, slow_sync_ms=[60, 61])
+
         with Client([follower.http]) as client, traced(request_id="order-7", traceparent=TRACEPARENT):
             client.put(b"a", b"1", idempotency_key="k")
+
         follower_entry = wait_for(lambda: log_entries(cluster, follower.name, "slow_request", "order-7"))[-1]
-        assert (follower_entry["request_id"], follower_entry["traceparent"], follower_entry["at_level"]) == (
-            "order-7",
-            TRACEPARENT,
-            "quorum",
-        )
+        assert follower_entry["request_id"] == "order-7"
+        assert follower_entry["traceparent"] == TRACEPARENT
+        assert follower_entry["at_level"] == "quorum"
         assert follower_entry["ms"] > 40
-        leader_entry = wait_for(lambda: log_entries(cluster, leader, "slow_call", "order-7"))[
-            -1
-        ]  # logged after the response
-        assert (leader_entry["request_id"], leader_entry["traceparent"], leader_entry["of"]) == (
-            "order-7",
-            TRACEPARENT,
-            follower.name,
-        )
+
+        # The leader logs it after its response.
+        leader_entry = wait_for(lambda: log_entries(cluster, leader, "slow_call", "order-7"))[-1]
+        assert leader_entry["request_id"] == "order-7"
+        assert leader_entry["traceparent"] == TRACEPARENT
+        assert leader_entry["of"] == follower.name
+
         with urlopen(follower.http + "/metrics") as response:
             assert re.search(r"^kv_slow_requests_total [1-9]", response.read().decode(), re.MULTILINE)
     finally:
@@ -100,23 +100,26 @@ def test_trace_records_a_killed_leader_and_the_next_election(
     steady_cluster: ClusterFactory,
 ) -> None:
     cluster = steady_cluster(3)
-    before = cluster.leader()
-    assert before is not None
-    events = trace_events(cluster, before)
+    old_leader = cluster.leader()
+    assert old_leader is not None
+    events = trace_events(cluster, old_leader)
     assert [event["seq"] for event in events] == list(range(1, len(events) + 1))
     term = next(event["term"] for event in events if event["event"] == "leads")
-    cluster.kill(before)
-    others = [name for name in cluster.topology.names if name != before]
+
+    cluster.kill(old_leader)
+    others = [name for name in cluster.topology.names if name != old_leader]
     with Client([cluster.topology.node(name).http for name in others], timeout_s=PATIENCE_S) as client:
         client.put(b"a", b"1")
-        after = client.cluster().leader
-    assert after in others
-    won = [event for event in trace_events(cluster, after) if event["event"] == "leads"]
+        new_leader = client.cluster().leader
+
+    assert new_leader in others
+    won = [event for event in trace_events(cluster, new_leader) if event["event"] == "leads"]
     assert won[-1]["term"] > term
-    voter = next(name for name in others if name != after)
+    voter = next(name for name in others if name != new_leader)
     granted = [event for event in trace_events(cluster, voter) if event["event"] == "vote_granted"]
-    assert (granted[-1]["to"], granted[-1]["term"]) == (after, won[-1]["term"])
-    request = Request(cluster.topology.node(after).http + f"/debug/trace?from={won[-1]['seq']}&limit=1")
+    assert (granted[-1]["to"], granted[-1]["term"]) == (new_leader, won[-1]["term"])
+
+    request = Request(cluster.topology.node(new_leader).http + f"/debug/trace?from={won[-1]['seq']}&limit=1")
     with urlopen(request) as response:
         assert response.headers["Content-Type"] == "application/x-ndjson"
         assert json.loads(response.read()) == won[-1]

@@ -24,7 +24,8 @@ with Client.from_env() as client, client.lock("job", ttl=60), client.watch("a") 
 
 def python_on(system, folder, **variables):
     """A function that runs Python in `folder`, and checks its exit code."""
-    (site := folder / "site").mkdir()
+    site = folder / "site"
+    site.mkdir()
     (site / "sitecustomize.py").write_text(f"{Path(other_systems.__file__).read_text()}\n{system}()\n")
     env = environment() | {"KV_TIMEOUT": "60"} | variables
     env["PYTHONPATH"] = os.pathsep.join(filter(None, [str(site), env.get("PYTHONPATH")]))
@@ -49,18 +50,21 @@ def kv(tmp_path, kv_store):
 
 
 def test_client_works_on_windows(tmp_path, kv_store):
-    assert python_on("windows", tmp_path, KV_ENDPOINTS=kv_store.endpoint)("-c", APPLICATION).stdout == "1 2 2\n"
+    python = python_on("windows", tmp_path, KV_ENDPOINTS=kv_store.endpoint)
+    assert python("-c", APPLICATION).stdout == "1 2 2\n"
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("options", ["--nodes 1", "--proxy --redis --etcd"])
 def test_cluster_keeps_its_data_on_macos(kv, tmp_path, options):
     folder = "longer-than-the-path-of-a-socket-" * 4
+
     try:
         endpoints = ",".join(json.loads(kv(f"cluster up {options} --dir {folder} -o json").stdout)["endpoints"])
         kv(f"put color red --endpoints {endpoints}")
         if "--proxy" in options:
             kv(f"cluster heal --dir {folder}")
+
         kv(f"cluster kill leader --dir {folder}")
         kv(f"cluster up --dir {folder}")
         assert kv(f"get color --endpoints {endpoints}").stdout == "red"
@@ -73,6 +77,7 @@ def test_cluster_keeps_its_data_on_macos(kv, tmp_path, options):
 def test_commands_work_on_macos_or_say_that_they_need_linux(kv, tmp_path):
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop" / "requirements.txt").touch()
+
     assert "release 1" in kv("deploy shop --from ./shop --command true --detach").stdout
     assert kv("lock job -- echo held").stdout == "held\n"
     for command in ("agent", "demo"):

@@ -49,23 +49,29 @@ def run_node(directory, *options, tls=None):
 )
 @needs_many_open_files
 def test_connections_of_all_protocols_leave_descriptors_for_the_journal(tmp_path, variant):
-    options, tls = ["--workers=1"] if variant == "workers" else [], None
+    options = ["--workers=1"] if variant == "workers" else []
+    tls = None
     if variant == "tls":
         pki = Pki(tmp_path / "pki")
-        (cert, key), tls = pki.node("n1"), pki.tls()
+        cert, key = pki.node("n1")
+        tls = pki.tls()
         options = [f"--tls-cert={cert}", f"--tls-key={key}", f"--tls-ca={pki.ca}"]
+
     with run_node(tmp_path, *options, tls=tls) as (process, client, ports), ExitStack() as connections:
         resource.prlimit(process.pid, resource.RLIMIT_NOFILE, (OPEN_FILES_MAX, OPEN_FILES_MAX))
         for port in ports * (OPEN_FILES_MAX * 2 // 3):
             connections.enter_context(socket.create_connection(("127.0.0.1", port)))
+
         for _ in range(limits.SEGMENT_BYTES // MIB + 1):
             client.put("large", os.urandom(MIB))
         assert process.poll() is None
+
         if variant == "plain":
             with socket.create_connection(("127.0.0.1", ports[0])) as refused:
                 response = refused.makefile("rb").read()
             assert response.startswith(b"HTTP/1.1 429")
             assert b"the limit of 256 open files" in response
+
             connections.close()
             wait_for(lambda: len(os.listdir(f"/proc/{process.pid}/fd")) < OPEN_FILES_MAX // 4)
             with Client([f"http://127.0.0.1:{ports[0]}"], timeout_s=60) as later:
@@ -85,12 +91,15 @@ def test_memory_and_disk_are_returned_after_deletes_and_compaction(tmp_path):
                 return sum(file.stat().st_size for file in (tmp_path / "n1").rglob("*"))
             return sys.maxsize
 
-        empty_memory, empty_disk = memory_bytes(), disk_bytes()
+        empty_memory = memory_bytes()
+        empty_disk = disk_bytes()
         for batch in range(150):
             client.batch([Put(f"blob/{batch}/{number}", os.urandom(100_000)) for number in range(10)])
         assert memory_bytes() > empty_memory + 140 * MIB
+
         while client.delete_keys("blob/").left:
             pass
         client.compact(client.put("last", "1").revision)
+
         wait_for(lambda: disk_bytes() < empty_disk + 40 * MIB)
         wait_for(lambda: memory_bytes() < empty_memory + 80 * MIB)

@@ -15,17 +15,19 @@ async def test_a_rolling_restart_fails_no_write(kv_cluster: ClusterFactory) -> N
     cluster = kv_cluster(3)
     ledger = Ledger()
     stop = asyncio.Event()
-    longest, written = 0.0, [0] * WRITERS
+    longest_s = 0.0
+    written = [0] * WRITERS
 
     async def write(number: int) -> int:
-        nonlocal longest
+        nonlocal longest_s
         count = 0
         async with RecordingClient(cluster.topology.endpoints, ledger) as client:
             while not stop.is_set():
                 started_at = time.monotonic()
                 await client.put(b"writer%d/%d" % (number, count), b"value")
-                longest = max(longest, time.monotonic() - started_at)
-                written[number] = count = count + 1
+                longest_s = max(longest_s, time.monotonic() - started_at)
+                count += 1
+                written[number] = count
         return count
 
     writers = [asyncio.create_task(write(number)) for number in range(WRITERS)]
@@ -34,7 +36,8 @@ async def test_a_rolling_restart_fails_no_write(kv_cluster: ClusterFactory) -> N
     await eventually(lambda: min(written) > 20 or any(writer.done() for writer in writers))
     stop.set()
     counts = await asyncio.gather(*writers)  # an error of any write would be raised here
+
     assert min(counts) > 20
-    assert longest < GAP_S_MAX
+    assert longest_s < GAP_S_MAX
     report = await audit_by_range(ledger, {node.name: node.http for node in cluster.topology.nodes}, [b"writer"])
     assert report.findings == []

@@ -91,6 +91,7 @@ async def test_an_old_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path
     old_path, new_path = wheels
     assert imported_from(old_path).startswith(old_path)
     assert imported_from(new_path).startswith(new_path)
+
     topology = Topology.create(tmp_path / "cluster", 3)
     topology.directory.mkdir()
     topology.save()
@@ -114,12 +115,13 @@ async def test_an_old_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path
     try:
         old.up()
         writers = [asyncio.create_task(write(number)) for number in range(4)]
+
         for upgraded, name in enumerate(topology.names, 1):
             await asyncio.to_thread(old.stop, name)
             for _ in range(2):  # the new version dies as soon as it serves, and is started again
                 new.kill(name)
                 await asyncio.to_thread(new.start, name)
-                await asyncio.to_thread(new.wait_ready, [name], 30.0)
+                await asyncio.to_thread(new.wait_ready, [name], timeout_s=30.0)
             if upgraded < 3:
                 with pytest.raises(UpgradeIncomplete) as refused:
                     await change_setting_at(name)
@@ -128,16 +130,19 @@ async def test_an_old_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path
                         await client.put(b"for a time", b"v", ttl=60)
                 assert set(refused.value.missing) & set(topology.names[upgraded:])
                 assert refused.value.outcome == "not_applied"
+
         async with AsyncClient(topology.endpoints, timeout_s=20) as client:
             await eventually(lambda: has_level(client, LEVEL))
             assert await change_setting_at("n3") == LEVEL
             await client.put(b"for a time", b"v", ttl=60)
             assert (await client.settings())["settings"]["history_revisions_max"]["value"] == 1_000
+
             new.kill("n3")  # once the level is reached, it needs no member's confirmation
             result = await client.change_setting("history_revisions_max", 2_000)
             assert result["settings"]["history_revisions_max"]["value"] == 2_000
             await asyncio.to_thread(new.start, "n3")
-            await asyncio.to_thread(new.wait_ready, ["n3"], 30.0)
+            await asyncio.to_thread(new.wait_ready, ["n3"], timeout_s=30.0)
+
         stop.set()
         counts = await asyncio.gather(*writers)  # an error of any write would be raised here
         assert min(counts) > 20
@@ -153,7 +158,7 @@ async def has_level(client: AsyncClient, level: int) -> bool:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_0_1], indirect=True)
+@pytest.mark.parametrize("wheels", [RELEASE_0_1], indirect=True, ids=["0.1.0"])
 def test_user_names_and_sessions_survive_an_upgrade(tmp_path: Path, wheels: tuple[str, str]) -> None:
     topology = Topology.create(tmp_path / "cluster", 3)
     topology.directory.mkdir()
@@ -180,17 +185,20 @@ def test_user_names_and_sessions_survive_an_upgrade(tmp_path: Path, wheels: tupl
             for user in ("ann", "ben"):
                 anonymous.grant_role(user, "all")
             anonymous.enable_auth(password)
+
         with Client(topology.endpoints, user="ann", password=password, timeout_s=20) as ann:
             ann.put("in a session", "0")
             for count, name in enumerate(topology.names, 1):
                 write_all(name, name)
                 old.stop(name)
                 new.start(name)
-                new.wait_ready([name], 30.0)
+                new.wait_ready([name], timeout_s=30.0)
                 assert ann.put("in a session", str(count)).version == count + 1
+
             with Client(topology.endpoints, user="root", password=password, timeout_s=20) as root:
                 wait_for(lambda: root.settings()["feature_level"] == LEVEL)
             write_all("again", "n1")
+
         with Client(topology.endpoints, user="ben", password=password, timeout_s=20) as ben:
             assert ben.put("k", "ben's", idempotency_key="again").revision not in written.values()
             with pytest.raises(IdempotencyConflict):  # this key was used before idempotency keys were per user
@@ -200,7 +208,7 @@ def test_user_names_and_sessions_survive_an_upgrade(tmp_path: Path, wheels: tupl
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_0_1, RELEASE_0_2], indirect=True)
+@pytest.mark.parametrize("wheels", [RELEASE_0_1, RELEASE_0_2], indirect=True, ids=["0.1.0", "0.2.0"])
 def test_streams_become_available_once_every_node_supports_them(tmp_path: Path, wheels: tuple[str, str]) -> None:
     topology = Topology.create(tmp_path / "cluster", 3)
     topology.directory.mkdir()
@@ -219,7 +227,7 @@ def test_streams_become_available_once_every_node_supports_them(tmp_path: Path, 
             for name in topology.names:
                 old.stop(name)
                 new.start(name)
-                new.wait_ready([name], 30.0)
+                new.wait_ready([name], timeout_s=30.0)
                 if name != topology.names[-1]:
                     with pytest.raises(UpgradeIncomplete):
                         publish(name)
@@ -228,6 +236,7 @@ def test_streams_become_available_once_every_node_supports_them(tmp_path: Path, 
                             upgraded.txn(then=[billed, txn.Append("orders", {"n": "0"})])
                         assert upgraded.streams() == []
                 assert client.get_value("billed") is None
+
             wait_for(lambda: client.settings()["feature_level"] == LEVEL)
             first = publish("n1")
             client.add_group("orders", "billing", after="0")
@@ -237,6 +246,7 @@ def test_streams_become_available_once_every_node_supports_them(tmp_path: Path, 
                 events += client.consume("orders", "billing", "worker", wait_s=10)
             assert [event.text("n") for event in events] == ["n1", "0"]
             assert events[0].id == first
+
             for name in topology.names:
                 new.restart(name)
             left = client.consume("orders", "billing", "another", idle_s=0)
@@ -247,7 +257,7 @@ def test_streams_become_available_once_every_node_supports_them(tmp_path: Path, 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_0_6], indirect=True)
+@pytest.mark.parametrize("wheels", [RELEASE_0_6], indirect=True, ids=["0.6.0"])
 def test_collections_are_refused_until_every_node_knows_them(tmp_path: Path, wheels: tuple[str, str]) -> None:
     topology = Topology.create(tmp_path / "cluster", 3, redis=True)
     topology.directory.mkdir()
@@ -274,7 +284,8 @@ def test_collections_are_refused_until_every_node_knows_them(tmp_path: Path, whe
                 assert (send("SET text v"), send("EXISTS q h s z")) == (True, 0)
             old.stop(name)
             new.start(name)
-            new.wait_ready(topology.names, 60.0)
+            new.wait_ready(topology.names, timeout_s=60.0)
+
         deadline = time.monotonic() + 60
         while send("RPUSH q a") != 1:  # until the leader is connected to all
             assert time.monotonic() < deadline
@@ -285,7 +296,10 @@ def test_collections_are_refused_until_every_node_knows_them(tmp_path: Path, whe
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "wheels", [RELEASE_0_10, RELEASE_0_11, RELEASE_0_12, RELEASE_0_13, RELEASE_0_14], indirect=True
+    "wheels",
+    [RELEASE_0_10, RELEASE_0_11, RELEASE_0_12, RELEASE_0_13, RELEASE_0_14],
+    indirect=True,
+    ids=["0.10.0", "0.11.0", "0.12.0", "0.13.0", "0.14.0"],
 )
 @pytest.mark.parametrize("leader", ["n1", "n2"], ids=["new leader", "old leader"])
 def test_large_writes_snapshots_and_removals_work_between_versions(
@@ -314,16 +328,18 @@ def test_large_writes_snapshots_and_removals_work_between_versions(
         old.up()
         with Client(topology.endpoints, timeout_s=30) as client:
             client.transfer_leader(leader)
-            write_at(list(topology.names), 3)
+            write_at(list(topology.names), count=3)
             for endpoint in topology.endpoints:
                 with Client([endpoint], timeout_s=30) as one:
                     wait_for(lambda: all(member.applied_index for member in one.cluster().members))
             assert [metric(name, "kv_peer_bad_frames_total") for name in topology.names] == [0, 0, 0]
+
             old.kill(returning)
-            write_at([leader], 40)
+            write_at([leader], count=40)
             (new if returning == "n1" else old).start(returning)
-            old.wait_ready([returning], 60.0)
+            old.wait_ready([returning], timeout_s=60.0)
             assert metric(returning, "kv_snapshots_installed_total") == 1
+
             client.remove_member("n3")
             assert client.put("last", "v", level="all").acked == 2
             assert client.cluster().leader == leader
@@ -332,12 +348,10 @@ def test_large_writes_snapshots_and_removals_work_between_versions(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_0_10], indirect=True)
+@pytest.mark.parametrize("wheels", [RELEASE_0_10], indirect=True, ids=["0.10.0"])
 @pytest.mark.parametrize("has_collections", [False, True])
 def test_times_to_live_become_deadlines_in_an_upgrade_under_load(tmp_path, wheels, has_collections):
-    """A 0.10.0 cluster without collections starts below feature level 7, where a time to live is a lease granted before
-    the put.
-    """
+    """Without collections, 0.10.0 stays below feature level 7. A time to live is then a lease of its own."""
     topology = Topology.create(tmp_path / "cluster", 3, redis=True)
     topology.directory.mkdir()
     topology.save()
@@ -345,16 +359,19 @@ def test_times_to_live_become_deadlines_in_an_upgrade_under_load(tmp_path, wheel
     nodes = {
         name: Redis.from_url(f"redis://{topology.node(name).redis}/1", socket_timeout=60) for name in topology.names
     }
-    stop, hour_ms = threading.Event(), 3_600_000
+    stop = threading.Event()
+    hour_ms = 3_600_000
 
     def load(name):
         """Returns the long-lived keys that were acknowledged. Fails if a short-lived one is gone early."""
-        redis, acknowledged = nodes[name], set()
+        redis = nodes[name]
+        acknowledged = set()
         for number in range(10**9):
             if stop.wait(0.01):
                 break
             with contextlib.suppress(RedisError):
-                session, due_s = f"session:{name}:{number % 500}", time.monotonic() + 1.5
+                session = f"session:{name}:{number % 500}"
+                due_s = time.monotonic() + 1.5
                 redis.set(f"short:{name}:{number}", 1, px=1_500)
                 redis.set(session, number, px=hour_ms)
                 acknowledged.add(session)
@@ -376,6 +393,7 @@ def test_times_to_live_become_deadlines_in_an_upgrade_under_load(tmp_path, wheel
         with ThreadPoolExecutor() as pool, Client(topology.endpoints, timeout_s=60) as client:
             nodes["n1"].set("before", 1, px=hour_ms)
             lease = client.put("session", "v", ttl=3_600) and client.get("session").lease
+
             loads = [pool.submit(load, name) for name in topology.names]
             try:
                 for name in topology.names:
@@ -384,22 +402,24 @@ def test_times_to_live_become_deadlines_in_an_upgrade_under_load(tmp_path, wheel
                     assert client.settings()["feature_level"] < DEADLINES
                     old.stop(name)
                     new.start(name)
-                    new.wait_ready(topology.names, 60.0)
+                    new.wait_ready(topology.names, timeout_s=60.0)
                 wait_for(lambda: client.get("__db1__:before").lease == 0)
             finally:
                 stop.set()
+
             keys = sorted({"before"}.union(*(each.result() for each in loads)))
             wait_for(lambda: not client.range(prefix="__db1__:short:").count)
             # Each node may have had one write with a lease in flight when the level rose.
             wait_for(lambda: sum(bool(r.lease) for _, r in client.range(prefix="__db1__:", limit=10_000).records) <= 3)
             assert (client.settings()["feature_level"], client.get("session").lease) == (LEVEL, lease)
             assert lease in client.keep_alive([lease]).leases
+
             leader = new.wait_leader()
-            before = wait_for(lambda: remaining_ms(leader, keys))
-            assert hour_ms - 600_000 < min(before) <= max(before) <= hour_ms
+            before_ms = wait_for(lambda: remaining_ms(leader, keys))
+            assert hour_ms - 600_000 < min(before_ms) <= max(before_ms) <= hour_ms
             new.kill(leader)
-            after = wait_for(lambda: remaining_ms(next(name for name in topology.names if name != leader), keys))
-            assert all(0 < later < earlier + 2_000 for earlier, later in zip(before, after, strict=True))
+            after_ms = wait_for(lambda: remaining_ms(next(name for name in topology.names if name != leader), keys))
+            assert all(0 < later < earlier + 2_000 for earlier, later in zip(before_ms, after_ms, strict=True))
     finally:
         new.down()
 
@@ -502,10 +522,12 @@ class MixedLoad:
             for key in self._written_at_one:
                 assert await client.get_value(key) == b"v"
             assert (await client.cluster()).alarms == []
+
         for node in self._topology.nodes:
             with Redis.from_url(f"redis://{node.redis}", socket_timeout=60) as redis:
                 assert [event_id.decode() for event_id, _ in redis.xrange("events")] == self._events
-                stored, acknowledged = redis.lrange("list", 0, -1), set(self._pushed)
+                stored = redis.lrange("list", 0, -1)
+                acknowledged = set(self._pushed)
                 assert [each for each in stored if each in acknowledged] == self._pushed
 
 
@@ -574,6 +596,7 @@ async def test_a_recent_release_is_upgraded_under_load(
                 await load.progress()
             finally:
                 await load.stop()
+
             await load.verify()
             await eventually(partial(compare_digests, client))
     finally:
@@ -581,7 +604,7 @@ async def test_a_recent_release_is_upgraded_under_load(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_0_12], indirect=True)
+@pytest.mark.parametrize("wheels", [RELEASE_0_12], indirect=True, ids=["0.12.0"])
 def test_releases_with_and_without_an_end_marker_take_turns_on_a_directory(tmp_path, wheels):
     """Each of them begins new segments of the journal and of the hint log, and removes those of the other."""
     topology = Topology.create(tmp_path / "cluster", 1)
@@ -589,6 +612,7 @@ def test_releases_with_and_without_an_end_marker_take_turns_on_a_directory(tmp_p
     topology.save()
     settings = {"KV_SNAPSHOT_LOG_BYTES": "8MiB", "KV_LOG_KEEP_BYTES": "0", "KV_FEATURE_LEVEL_MAX": "9"}
     old, new = (Cluster(topology, env={**settings, "PYTHONPATH": path}) for path in wheels)
+
     try:
         for turn, version in enumerate((new, old, new, old, new)):
             version.up()
@@ -606,7 +630,7 @@ def test_releases_with_and_without_an_end_marker_take_turns_on_a_directory(tmp_p
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_0_14], indirect=True)
+@pytest.mark.parametrize("wheels", [RELEASE_0_14], indirect=True, ids=["0.14.0"])
 def test_pending_writes_at_level_one_survive_an_upgrade(tmp_path, wheels):
     """Each node is upgraded while it holds pending writes. The first hands them off to an old leader."""
     topology = Topology.create(tmp_path / "cluster", 3)
@@ -631,21 +655,25 @@ def test_pending_writes_at_level_one_survive_an_upgrade(tmp_path, wheels):
     try:
         old.up()
         wait_for(partial(succeeds, "all"))
+
         for name, endpoint in zip(topology.names, topology.endpoints, strict=True):
             others = [other for other in topology.names if other != name]
             for other in others:
                 old.kill(other)
             write_at_one(endpoint, f"pending/{name}")
+
             old.kill(name)
             for other in others:
                 versions[other].start(other)
             wait_for(partial(succeeds, "quorum"))
+
             versions[name] = new
             new.start(name)
             wait_for(partial(succeeds, "all"))
             for number, each in enumerate(topology.endpoints):
                 write_at_one(each, f"mixed/{name}/{number}")
             wait_for(partial(succeeds, "all"))
+
         with Client(topology.endpoints, timeout_s=60) as client:
             wait_for(lambda: client.settings()["feature_level"] == LEVEL)
             assert {key: record.version for key, record in client.range(prefix="one/", limit=1_000).records} == expected

@@ -19,8 +19,10 @@ async def test_node_without_certificates_and_keys_survives_a_reload(kv_cluster: 
     cluster = kv_cluster(1)
     process = cluster.process("n1")
     assert process is not None
+
     os.kill(process.pid, signal.SIGHUP)
     await wait_for_log(cluster, "n1", "reads_files_anew")
+
     async with AsyncClient(cluster.endpoints) as client:
         assert (await client.put(b"k", b"v")).outcome == "committed"
     assert cluster.process("n1") == process
@@ -31,10 +33,12 @@ def test_a_node_that_is_stopped_while_it_starts_exits_with_0(tmp_path: Path, num
     settings = tmp_path / "settings"
     os.mkfifo(settings)
     command = [sys.executable, "-m", "kvcli", "serve", "--config", str(settings)]
+
     node = subprocess.Popen(command, env=environment(), cwd=tmp_path, stderr=subprocess.PIPE)
     with node, settings.open("w"):  # returns once the node reads its settings
         node.send_signal(number)
         _, errors = node.communicate(timeout=60)
+
     assert (node.returncode, errors) == (0, b"")
 
 

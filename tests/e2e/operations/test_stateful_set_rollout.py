@@ -48,7 +48,7 @@ class Operator:
 
     def wait_for_voters(self, count):
         def voters():
-            return sum(each["voter"] for each in json.loads(self.run("kv status -o json", None))["members"])
+            return sum(each["voter"] for each in json.loads(self.run("kv status -o json", code=None))["members"])
 
         wait_for(lambda: all(map(self.kubelet.is_ready, range(count))) and voters() == count, WAIT_S)
 
@@ -80,9 +80,9 @@ def test_restart_keeps_the_majority_of_the_voters(operator, hosts):
     operator.set_replicas(3)
     operator.run(APPLY)
     wait_for(lambda: len(operator.pod_uids()) == 3)
-    before = operator.pod_uids()
-    assert "4 voters, but the StatefulSet only 3 pods" in operator.run("sh restart.sh", 1)
-    assert operator.pod_uids() == before
+    uids_before = operator.pod_uids()
+    assert "4 voters, but the StatefulSet only 3 pods" in operator.run("sh restart.sh", code=1)
+    assert operator.pod_uids() == uids_before
 
     operator.set_replicas(4)
     operator.run(APPLY)
@@ -95,17 +95,17 @@ def test_restart_keeps_the_majority_of_the_voters(operator, hosts):
     operator.run("""kubectl patch poddisruptionbudget/kvstore --patch '{"spec": {"maxUnavailable": 3}}'""")
     hosts[1].unplug()
     wait_for(lambda: not operator.kubelet.is_ready(1))
-    error = operator.run("sh restart.sh 20", 1)
+    error = operator.run("sh restart.sh 20", code=1)
     assert re.search("take the majority away.*Not ready: kvstore-1. Not restarted: kvstore-0 kvstore-2", error), error
-    assert operator.pod_uids()[::2] == before[::2]
+    assert operator.pod_uids()[::2] == uids_before[::2]
 
     hosts[1].plug()
     operator.run(APPLY)
     operator.run("for n in 0 1 2; do kv user add kvstore-$n --no-password; done")
     operator.run("kubectl set env statefulset/kvstore KV_METRICS_PRIVATE=true")
-    before = operator.pod_uids()
+    uids_before = operator.pod_uids()
     operator.run("sh restart.sh")
-    assert set(operator.pod_uids()).isdisjoint(before)
+    assert set(operator.pod_uids()).isdisjoint(uids_before)
     assert operator.kubelet.fewest_ready == 2
     assert operator.run("kv get color") == "red"
 

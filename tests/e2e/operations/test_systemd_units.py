@@ -51,9 +51,11 @@ def agent_state(machine: Machine) -> list[str]:
 def machine(tmp_path: Path) -> Iterator[Machine]:
     if reason := skip_reason():
         pytest.skip(reason)
+
     sources = [Path(each).resolve() for each in (sys.executable, sys.prefix, *SOURCES.split(":"))]
     if any(each.is_relative_to(hidden) for each in sources for hidden in PATHS_HIDDEN_BY_UNITS):
         pytest.skip("the sources are in a directory that the units hide")
+
     machine = Machine(tmp_path)
     try:
         if reason := machine.boot():
@@ -103,8 +105,9 @@ def test_services_survive_restart_kill_and_stop_of_the_agent(machine: Machine) -
         return output.count("1/1") == 2
 
     wait_for(healthy)
-    before = machine.run(LIST_SERVICE_PIDS)
-    assert len(before.split()) == 4
+    service_pids = machine.run(LIST_SERVICE_PIDS)
+    assert len(service_pids.split()) == 4
+
     for action, expected_state in (
         ("restart", "active"),
         ("kill --kill-who=main --signal=KILL", "active"),
@@ -118,7 +121,8 @@ def test_services_survive_restart_kill_and_stop_of_the_agent(machine: Machine) -
                 agent_state(machine) != previous and agent_state(machine)[0] == expected_state
             )
         )
-        assert machine.run(LIST_SERVICE_PIDS) == before, action
+        assert machine.run(LIST_SERVICE_PIDS) == service_pids, action
+
     wait_for(healthy)
     machine.run("systemctl reload kvstore@n1; systemctl restart kvstore@n1; systemctl is-active kvstore@n1")
     wait_for(lambda: "leader n1" in machine.run("/opt/kvstore/bin/kv status", code=None))
@@ -151,7 +155,7 @@ def test_upgraded_agent_keeps_its_state_and_its_services_cannot_read_the_nodes_f
     # The unit of 0.15.
     install_agent(re.sub(r"(?m)^(User|Group)=.*", r"\1=kvstore", AGENT_UNIT).replace("InaccessiblePaths", "#"))
     assert readable_by("kvstore") == files
-    before = agent_id()
+    old_agent_id = agent_id()
 
     wait_for(lambda: machine.run("cat /tmp/job", code=None) == "running")
     if follows_changelog:
@@ -171,4 +175,4 @@ def test_upgraded_agent_keeps_its_state_and_its_services_cannot_read_the_nodes_f
 
     install_agent(AGENT_UNIT)
     assert readable_by("kv-agent") == []
-    assert agent_id() == before
+    assert agent_id() == old_agent_id

@@ -88,7 +88,7 @@ def extras_python(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    cluster = bring_up(tmp_path_factory.mktemp("events") / "cluster", 3, redis=True)
+    cluster = bring_up(tmp_path_factory.mktemp("events") / "cluster", nodes=3, redis=True)
     yield cluster
     for name in cluster.topology.processes:
         cluster.kill(name)
@@ -106,9 +106,11 @@ def test_faststream_loses_nothing_when_a_worker_and_a_node_die(extras_python: Pa
     try:
         with Client([cluster.topology.node("n3").http]) as kv:
             wait_for(lambda: kv.streams("orders"))
+
         assert start(PRODUCER_SCRIPT, urls[1], ORDER_COUNT).wait(PATIENCE_S) == 0
         assert first.stdout is not None
         assert any(line == "stopped\n" for line in first.stdout)
+
         first.kill()
         second = start(WORKER_SCRIPT, urls[2], "second", -1)
         with Client([cluster.topology.node("n3").http]) as kv:
@@ -121,10 +123,10 @@ def test_faststream_loses_nothing_when_a_worker_and_a_node_die(extras_python: Pa
             billed_orders = {event.fields["__data__"].partition(b"application/json")[2] for event in billed}
             assert billed_orders == {b"%d" % order for order in range(ORDER_COUNT)}
     finally:
-        for each in (first, second):
-            if each is not None:
-                each.kill()
-                each.wait()
+        for worker in (first, second):
+            if worker is not None:
+                worker.kill()
+                worker.wait()
         cluster.start("n1")
 
 
@@ -150,6 +152,7 @@ def test_cloudevents_library_reads_back_the_events_it_sent(
     server = HTTPServer(("127.0.0.1", 0), WebhookReceiver)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     host.start()
+
     try:
         for name, flags in (("plain", []), ("whole", ["--structured"])):
             url = f"http://127.0.0.1:{server.server_port}/{name}"
@@ -163,6 +166,7 @@ def test_cloudevents_library_reads_back_the_events_it_sent(
         host.stop()
         server.shutdown()
         server.server_close()
+
     lines = "".join(json.dumps(each) + "\n" for each in WebhookReceiver.received)
     output = subprocess.run(
         [extras_python, "-c", CLOUDEVENTS_READER_SCRIPT], input=lines, capture_output=True, text=True, check=True

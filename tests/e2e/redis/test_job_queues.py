@@ -51,7 +51,7 @@ def libraries_bin(tmp_path_factory):
 
 @pytest.fixture
 def cluster(tmp_path):
-    cluster = bring_up(tmp_path / "cluster", 3, redis=True, proxy=True, timeout_s=PATIENCE_S)
+    cluster = bring_up(tmp_path / "cluster", nodes=3, redis=True, proxy=True, timeout_s=PATIENCE_S)
     yield cluster
     for name in cluster.topology.processes:
         cluster.kill(name)
@@ -82,7 +82,8 @@ class Nemesis:
     """Causes faults and records them. Meanwhile it restarts workers that exit, as a supervisor would."""
 
     def __init__(self, cluster, apps):
-        self.cluster, self.apps = cluster, apps
+        self.cluster = cluster
+        self.apps = apps
         self.node_faults = []
         self.worker_kills = {library: [] for library in apps}
         self._random = random.Random(42)
@@ -104,7 +105,8 @@ class Nemesis:
 
         In each, one node fails (the leader in every second round), and two workers are killed during a job.
         """
-        end, apps = time.monotonic() + seconds, list(self.apps.values())
+        end = time.monotonic() + seconds
+        apps = list(self.apps.values())
         for number in count():
             if number >= len(NODE_FAULTS) and time.monotonic() >= end:
                 return
@@ -116,13 +118,16 @@ class Nemesis:
             self.wait(6)
 
     def _fail_node(self, kind, name):
-        cluster, names, started_at = self.cluster, self.cluster.topology.names, time.monotonic()
+        cluster = self.cluster
+        names = self.cluster.topology.names
+        started_at = time.monotonic()
         others = ",".join(other for other in names if other != name)
         inject, recover = {
             "kill": (cluster.kill, cluster.start),
             "pause": (cluster.pause, cluster.resume),
             "cut": (lambda _: partition(cluster.topology, f"{name}|{others}"), lambda _: heal(cluster.topology)),
         }[kind]
+
         inject(name)
         self.wait(self._random.uniform(1, 13))  # below and above the timeouts of commands and of popped elements
         recover(name)
@@ -145,11 +150,13 @@ def test_acknowledged_jobs_run_and_repeat_only_after_faults(cluster, apps, tmp_p
         app.produce("result")
         poll_until(lambda app=app: app.producer.poll() is not None, app.supervise)
         assert (app.log("producer").split()[-1], app.starts) == ("42", 1), app.log("producer")
+
     for app in apps.values():
         app.produce(1_000_000, 1)  # also after the faults: taskiq looks for abandoned jobs only when it gets a new one
     nemesis.wait(10)
     nemesis.run(FAULT_PHASE_S)
     nemesis.finish()
+
     (tmp_path / "faults.json").write_text(json.dumps([nemesis.node_faults, nemesis.worker_kills]))
     with Redis.from_url(apps["rq"].url) as redis:
         redis.delete(*RQ_LOCKS)
@@ -161,10 +168,12 @@ def test_acknowledged_jobs_run_and_repeat_only_after_faults(cluster, apps, tmp_p
         return {library: sorted(each) for library, each in jobs.items() if each}
 
     poll_until(lambda: not missing(), nemesis.supervise, missing)
+
     print(f"\nfaults of nodes: {dict(Counter(fault.name for fault in nemesis.node_faults))}")
     unexplained = {}
     for library, app in apps.items():
-        kills, ran = nemesis.worker_kills[library], app.jobs("ran")
+        kills = nemesis.worker_kills[library]
+        ran = app.jobs("ran")
         print(
             f"{library}: {len(acknowledged[library])} acknowledged, {len(acknowledged[library] - ran)} lost, "
             f"{len(app.jobs('dropped'))} dropped by the library, "
@@ -206,7 +215,7 @@ def test_jobs_that_a_library_loses_are_lost_with_redis_too(library, place, libra
 
 @pytest.fixture
 def node(tmp_path):
-    cluster = bring_up(tmp_path / "cluster", 1, redis=True, timeout_s=PATIENCE_S)
+    cluster = bring_up(tmp_path / "cluster", nodes=1, redis=True, timeout_s=PATIENCE_S)
     yield cluster.topology.node("n1")
     cluster.kill("n1")
 
@@ -227,6 +236,7 @@ def test_kv_jobs_counts_the_waiting_and_running_jobs(library, libraries_bin, nod
         assert app.producer.wait(PATIENCE_S) == 0
         (queue,) = list_job_queues(node)
         assert (queue["database"], queue["library"], queue["waiting"], queue["running"] or 0) == (2, library, 3, 0)
+
         app.hang("in-job")
         poll_until(lambda: app.jobs("hanging"), app.supervise)
         app.kill_worker()
@@ -241,13 +251,16 @@ def test_kv_jobs_counts_the_waiting_and_running_jobs(library, libraries_bin, nod
 
 @pytest.mark.parametrize("library", WORKERS)
 def test_user_from_the_guide_is_refused_nothing_that_its_library_sends(library, libraries_bin, node, tmp_path):
-    passwords, database = admit([library], tmp_path, {"KV_ENDPOINTS": node.http}), admit_options(library)[1]
+    passwords = admit([library], tmp_path, {"KV_ENDPOINTS": node.http})
+    database = admit_options(library)[1]
     url = f"redis://{library}:{passwords[library]}@{node.redis}/{database}"
     worker = WORKERS[library].replace("--without-mingle", "--task-events")  # Celery then uses all its channels
+
     with closing(Application(library, libraries_bin, url, tmp_path / library)) as app:
         app.produce("result")
         poll_until(lambda: app.producer.poll() is not None or app.starts > 1, lambda: app.supervise(worker))
         assert (app.log("producer").split()[-1:], app.starts) == (["42"], 1), app.log("worker")
+
     with Redis.from_url(url) as redis:
         assert "errorstat_NOPERM" not in redis.info("errorstats")
 
@@ -258,6 +271,7 @@ def test_plain_huey_runs_scheduled_and_queued_jobs(libraries_bin, node, tmp_path
         app.produce("result")
         poll_until(lambda: app.producer.poll() is not None, app.supervise)
         assert app.log("producer").split() == ["42"]
+
         app.produce(10, 0)
         poll_until(lambda: len(app.jobs("ran")) == 11, app.supervise)
 
@@ -271,6 +285,7 @@ def test_reliable_huey_repeats_the_job_of_a_stopped_consumer(worker_type, stop, 
         app.hang("in-job")
         app.produce(3, 0)
         poll_until(lambda: app.jobs("hanging") and len(app.jobs("ran")) >= 2, lambda: app.supervise(command))
+
         os.killpg(app.worker.pid, stop)
         app.worker.wait(PATIENCE_S)
         poll_until(lambda: len(app.jobs("ran")) == 3, lambda: app.supervise(command))
@@ -287,14 +302,17 @@ def test_bullmq_runs_delayed_retried_and_dependent_jobs(libraries_bin, node, tmp
     modules = libraries_bin.parent / "node_modules"
     if not (modules / "bullmq").exists():
         pytest.skip("BullMQ is not installed: cluster/install-extras.sh --jobs DIR needs npm for it")
+
     passwords = admit(["bullmq"], tmp_path, {"KV_ENDPOINTS": node.http})
     command = ["node", APPS / "bullmq_app.cjs", node.redis.rpartition(":")[2], passwords["bullmq"]]
     environment = {"PATH": os.environ["PATH"], "NODE_PATH": str(modules)}
     process = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+
     assert (process.returncode, process.stderr) == (0, "")
     assert json.loads(process.stdout) == {
         **{"plain": 2, "delayed": 4, "urgent": 6, "retried": 8, "failed": "it failed", "flow": 42, "bulk": 2_450},
         "counts": {"completed": 57, "failed": 1, "waiting": 1, "delayed": 1},
     }
+
     queues = list_job_queues(node, KV_USER="root", KV_PASSWORD=passwords["root"])
     assert [[*queue.values()] for queue in queues] == [[7, "bullmq", "numbers", 1, 0, 1, 1]]

@@ -53,7 +53,7 @@ def programs(library, libraries_folder):
 @pytest.fixture
 def cluster(tmp_path):
     """It has the default election timeouts, which decide what a client is told in an outage."""
-    cluster = bring_up(tmp_path / "cluster", 3, redis=True, proxy=True, timeout_s=PATIENCE_S)
+    cluster = bring_up(tmp_path / "cluster", nodes=3, redis=True, proxy=True, timeout_s=PATIENCE_S)
     yield cluster
     for name in cluster.topology.processes:
         cluster.kill(name)

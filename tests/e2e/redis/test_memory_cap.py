@@ -61,13 +61,15 @@ def test_node_stays_within_a_cap_on_its_memory(steady_cluster, load):
     node = cluster.topology.nodes[0]
     ports = {"redis": int(node.redis.rpartition(":")[2]), "http": urlsplit(node.http).port}
     pid = cluster.process(node.name).pid
+
     with ExitStack() as stack:
         client = stack.enter_context(redis.Redis(port=ports["redis"], socket_timeout=120))
         for number in range(14):
             client.rpush("list", *[bytes(1_000)] * 1_000)
             client.set(f"range{number % 5}", bytes(MIB))
         client.set("value", bytes(MIB))
-        before = status_bytes(pid, "VmRSS")
+
+        before_bytes = status_bytes(pid, "VmRSS")
         resource.prlimit(pid, resource.RLIMIT_DATA, (status_bytes(pid, "VmData") + CAP_BYTES,) * 2)
 
         def send(protocol, data):
@@ -77,9 +79,10 @@ def test_node_stays_within_a_cap_on_its_memory(steady_cluster, load):
             return connection
 
         load(send, client)
+
         assert len(client.lrange("list", 0, -1)) == 14_000
-        grown = status_bytes(pid, "VmHWM") - before
-        print(f"{load.__name__}: the node grew by {grown // MIB} MiB")
-        assert grown < CAP_BYTES
+        grown_bytes = status_bytes(pid, "VmHWM") - before_bytes
+        print(f"{load.__name__}: the node grew by {grown_bytes // MIB} MiB")
+        assert grown_bytes < CAP_BYTES
         assert cluster.process(node.name).pid == pid
     assert "MemoryError" not in cluster.topology.log_path(node.name).read_text()

@@ -23,13 +23,13 @@ from kvstore.redis.wire.error_replies import MEANINGS
 from tests.support.open_files import needs_many_open_files
 from tests.support.steady import STEADY, wait_for
 
-NO_RETRY = Retry(NoBackoff(), 0)
+NO_RETRY = Retry(NoBackoff(), retries=0)
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A cluster shared by all tests. A test that stops nodes restarts them."""
-    cluster = bring_up(tmp_path_factory.mktemp("redis") / "cluster", 3, env=STEADY, redis=True)
+    cluster = bring_up(tmp_path_factory.mktemp("redis") / "cluster", nodes=3, env=STEADY, redis=True)
     yield cluster
     for name in cluster.topology.processes:
         cluster.kill(name)
@@ -59,8 +59,10 @@ def test_writes_at_any_node_are_visible_at_all_nodes(cluster: Cluster) -> None:
         assert client.incr("every:count") == number + 1
         for other in clients:
             assert other.get(f"every:{number}") == b"%d" % number
+
     assert clients[0].wait(3, 5_000) == 3
     assert [client.mget("every:0", "every:1", "absent") for client in clients] == [[b"0", b"1", None]] * 3
+
     local = connect(cluster, cluster.topology.names[1])
     local.execute_command("READONLY")
     assert local.get("every:2") == b"2"
@@ -72,8 +74,9 @@ def test_redis_py_pipelines_and_transactions_work(cluster: Cluster) -> None:
         for number in range(100):
             pipe.set(f"pipe:{number % 50}", number)
             pipe.get(f"pipe:{number % 50}")
-        found = pipe.execute()
-    assert found == [each for number in range(100) for each in (True, b"%d" % number)]
+        replies = pipe.execute()
+    assert replies == [each for number in range(100) for each in (True, b"%d" % number)]
+
     with client.pipeline() as pipe:
         pipe.set("txn", 1, ex=100).incr("txn").expire("txn", 200).get("txn")
         assert pipe.execute() == [True, 2, True, b"2"]
@@ -84,14 +87,17 @@ def test_redis_py_pipelines_and_transactions_work(cluster: Cluster) -> None:
         pipe.multi()
         pipe.set("watched", present + 10)
 
+    def add_fifty(other: redis.Redis) -> None:
+        for _ in range(5):
+            other.transaction(add_ten, "watched")
+
     others = [connect(cluster, name) for name in cluster.topology.names]
-    threads = [
-        threading.Thread(target=lambda c=c: [c.transaction(add_ten, "watched") for _ in range(5)]) for c in others
-    ]
+    threads = [threading.Thread(target=add_fifty, args=(other,)) for other in others]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
+
     assert client.get("watched") == b"150"
 
 
@@ -115,6 +121,7 @@ async def test_hot_key_on_one_node_does_not_starve_other_nodes(cluster: Cluster)
     leader = cluster.wait_leader()
     other = next(name for name in cluster.topology.names if name != leader)
     counted = 0
+    stop = asyncio.Event()
 
     async def hammer() -> None:
         nonlocal counted
@@ -124,7 +131,6 @@ async def test_hot_key_on_one_node_does_not_starve_other_nodes(cluster: Cluster)
                 await client.incr("hot")
                 counted += 1
 
-    stop = asyncio.Event()
     hammering = [asyncio.create_task(hammer()) for _ in range(16)]
     host, port = redis_address(cluster, other)
     async with redis.asyncio.Redis(host=host, port=port, retry=None) as client:  # type: ignore[arg-type]
@@ -137,20 +143,25 @@ async def test_hot_key_on_one_node_does_not_starve_other_nodes(cluster: Cluster)
 
 
 def test_key_expires_after_its_ttl(cluster: Cluster) -> None:
-    client, other = connect(cluster, "n1"), connect(cluster, "n3")
+    client = connect(cluster, "n1")
+    other = connect(cluster, "n3")
     subscriber = other.pubsub()
     subscriber.subscribe("__keyspace@0__:short")
     assert subscriber.get_message(timeout=30) is not None
+
     assert client.set("long", 1, px=60_000)
     assert 0 < other.pttl("long") <= 60_000
+
     with client.pipeline() as pipe:  # one transaction: the key cannot expire between the two commands
         written, remaining_ms = pipe.set("short", 1, px=100).pttl("short").execute()
     assert written
     assert 0 < remaining_ms <= limits.LEASE_TTL_MS_MIN
+
     messages = [subscriber.get_message(timeout=10) for _ in range(2)]
     assert [each and each["data"] for each in messages] == [b"set", b"del"]
     assert client.get("short") is None
     assert client.ttl("short") == -2
+
     assert client.set("lock", "a", nx=True, ex=100)
     assert not connect(cluster, "n2").set("lock", "b", nx=True, ex=100)
     subscriber.close()
@@ -160,12 +171,14 @@ def test_changes_on_one_node_are_published_on_all_others(cluster: Cluster) -> No
     subscriber = connect(cluster, "n3", protocol=3).pubsub()
     subscriber.psubscribe("__keyspace@0__:event:*")
     assert subscriber.get_message(timeout=30) is not None
+
     writer = connect(cluster, "n1")
     with writer.pipeline(transaction=False) as pipe:
         for number in range(500):
             pipe.set(f"event:{number}", number)
         pipe.delete("event:0")
         pipe.execute()
+
     messages = [subscriber.get_message(timeout=30) for _ in range(501)]
     assert [(each["channel"], each["data"]) for each in messages if each] == [
         *((f"__keyspace@0__:event:{number}".encode(), b"set") for number in range(500)),
@@ -180,6 +193,7 @@ def test_keys_can_be_scanned(cluster: Cluster) -> None:
         for number in range(300):
             pipe.set(f"walk:{number}", number)
         pipe.execute()
+
     assert sorted(client.scan_iter(match="walk:*", count=7)) == sorted(
         f"walk:{number}".encode() for number in range(300)
     )
@@ -208,6 +222,7 @@ def test_redis_benchmark_runs_without_errors(cluster: Cluster) -> None:
     host, port = redis_address(cluster, "n1")
     tests = "ping_inline,ping_mbulk,set,get,incr,mset"
     options = ["-n", "500", "-c", "20", "-r", "1000", "-P", "4", "--csv"]
+
     done = subprocess.run(
         [require_program("redis-benchmark"), "-h", host, "-p", str(port), "-t", tests, *options],
         capture_output=True,
@@ -215,6 +230,7 @@ def test_redis_benchmark_runs_without_errors(cluster: Cluster) -> None:
         timeout=60,
         check=True,
     )
+
     assert re.findall(r'(?m)^"([A-Z_]+)', done.stdout) == ["PING_INLINE", "PING_MBULK", "SET", "GET", "INCR", "MSET"]
     assert "rror" not in done.stdout + done.stderr
     assert "CONFIG" not in done.stderr
@@ -222,25 +238,25 @@ def test_redis_benchmark_runs_without_errors(cluster: Cluster) -> None:
 
 @needs_many_open_files
 def test_many_connections_and_partial_commands_do_no_harm(cluster: Cluster) -> None:
-    where = redis_address(cluster, "n2")
-    connections = [socket.create_connection(where) for _ in range(300)]
+    address = redis_address(cluster, "n2")
+    connections = [socket.create_connection(address) for _ in range(300)]
+    inputs = (b"*2\r\n$3\r\nGET\r\n$100\r\nhalf", b"*1000000000\r\n", b"\x00\xff\r\n", b"*1\r\n$4\r\nPING\r\n")
     for number, connection in enumerate(connections):
-        connection.sendall(
-            (b"*2\r\n$3\r\nGET\r\n$100\r\nhalf", b"*1000000000\r\n", b"\x00\xff\r\n", b"*1\r\n$4\r\nPING\r\n")[
-                number % 4
-            ]
-        )
+        connection.sendall(inputs[number % 4])
+
     client = connect(cluster, "n2")
     started_at = time.monotonic()
     assert client.set("harm", 1)
     assert client.get("harm") == b"1"
     assert time.monotonic() - started_at < 5
+
     for connection in connections[3::4]:
         connection.settimeout(10)
         assert connection.recv(100) == b"+PONG\r\n"
     for connection in connections[1::4]:
         connection.settimeout(10)
         assert connection.recv(1_000).startswith(b"-TOOLARGE ")
+
     for connection in connections:
         connection.close()
 
@@ -273,11 +289,12 @@ def test_a_restart_of_the_leader_fails_no_write_at_another_node(cluster: Cluster
     try:
         wait_for(lambda: acknowledged > 10)
         cluster.restart(leader)
-        restarted = acknowledged
-        wait_for(lambda: acknowledged > restarted + 10)
+        acknowledged_at_restart = acknowledged
+        wait_for(lambda: acknowledged > acknowledged_at_restart + 10)
     finally:
         stop.set()
         writer.join()
+
     assert error_prefixes == set()
     assert int(connect(cluster, leader).get("rolling") or 0) == acknowledged  # type: ignore[arg-type]
 
@@ -285,7 +302,8 @@ def test_a_restart_of_the_leader_fails_no_write_at_another_node(cluster: Cluster
 def test_nothing_acknowledged_is_lost_when_the_leader_is_killed(cluster: Cluster) -> None:
     stop = threading.Event()
     acknowledged: dict[str, int] = {}
-    added, unknown = Counter[str](), Counter[str]()
+    added = Counter[str]()
+    unknown = Counter[str]()
     error_prefixes: set[str] = set()
 
     def write(name: str, prefix: str) -> None:
@@ -316,13 +334,14 @@ def test_nothing_acknowledged_is_lost_when_the_leader_is_killed(cluster: Cluster
         wait_for(lambda: len(acknowledged) > 40)
         leader = cluster.wait_leader()
         cluster.kill(leader)
-        killed = sum(added[prefix] for prefix in "abc")
-        wait_for(lambda: sum(added[prefix] for prefix in "abc") > killed + 50)
+        added_at_kill = sum(added[prefix] for prefix in "abc")
+        wait_for(lambda: sum(added[prefix] for prefix in "abc") > added_at_kill + 50)
         cluster.restart(leader)
     finally:
         stop.set()
         for writer in writers:
             writer.join()
+
     assert error_prefixes <= set(MEANINGS)
     client = connect(cluster, "n1")
     for key, number in acknowledged.items():
@@ -335,13 +354,14 @@ def test_nothing_acknowledged_is_lost_when_the_leader_is_killed(cluster: Cluster
 
 @pytest.mark.long
 def test_lost_majority_gives_an_error_prefix_and_level_one_continues(cluster: Cluster) -> None:
-    last = connect(cluster, "n1", socket_timeout=20)
-    assert last.set("k", 1)
+    at_quorum = connect(cluster, "n1", socket_timeout=20)
+    assert at_quorum.set("k", 1)
     cluster.kill("n2")
     cluster.kill("n3")
+
     disconnects = 0
     began = time.monotonic()
-    for call in (lambda: last.set("k", 2), lambda: last.get("k"), lambda: last.incr("k")):
+    for call in (lambda: at_quorum.set("k", 2), lambda: at_quorum.get("k"), lambda: at_quorum.incr("k")):
         error_prefixes = set()
         for _ in range(3):
             with pytest.raises(redis.RedisError) as refused:
@@ -353,14 +373,17 @@ def test_lost_majority_gives_an_error_prefix_and_level_one_continues(cluster: Cl
         assert error_prefixes <= {"NOQUORUM", "NOLEADER", "UNKNOWNOUTCOME", "TIMEOUT"}
     assert disconnects <= 1 + (time.monotonic() - began) / 4  # a node that is cut off ends connections after 4 s
     assert "NOQUORUM" in error_prefixes
-    one = connect(cluster, "n1", single_connection_client=True)
-    assert one.execute_command("KV.LEVEL", "one") == b"OK"
-    assert one.set("k", 3)
-    assert one.get("k") == b"3"
-    receipt = one.execute_command("KV.RECEIPT")
-    assert dict(zip(*[iter(one.execute_command("KV.RECEIPT", receipt))] * 2, strict=True))[b"state"] == b"pending"
+
+    at_one = connect(cluster, "n1", single_connection_client=True)
+    assert at_one.execute_command("KV.LEVEL", "one") == b"OK"
+    assert at_one.set("k", 3)
+    assert at_one.get("k") == b"3"
+    receipt = at_one.execute_command("KV.RECEIPT")
+    fields = at_one.execute_command("KV.RECEIPT", receipt)
+    assert dict(zip(fields[::2], fields[1::2], strict=True))[b"state"] == b"pending"
     with pytest.raises(redis.ResponseError, match="LEVELONE"):
-        one.incr("k")
+        at_one.incr("k")
+
     cluster.up()
-    assert one.wait(3, 10_000) == 3
-    assert last.get("k") == b"3"
+    assert at_one.wait(3, 10_000) == 3
+    assert at_quorum.get("k") == b"3"

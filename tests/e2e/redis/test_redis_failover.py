@@ -49,7 +49,7 @@ pytestmark = pytest.mark.long
 FAULT_PHASE_S = float(os.environ.get("KV_TEST_JOBS_SECONDS", "60"))
 RESUME_S_MAX = {"kill": 3, "freeze": 10}
 CACHE_BYTES_MAX = 500_000  # ten of Django's pages
-RETRY = Retry(ConstantBackoff(0.1), 1_000)
+RETRY = Retry(ConstantBackoff(0.1), retries=1_000)
 HAPROXY = shutil.which("haproxy", path=f"{os.environ['PATH']}{os.pathsep}/usr/sbin")
 
 
@@ -108,17 +108,21 @@ def sentinel_client(tmp_path, monkeypatch):
 @pytest.mark.parametrize("libraries", [WORKERS, OTHER_LANGUAGES], ids=["python_and_ioredis", "other_languages"])
 def test_every_library_fails_over_with_tls_as_a_restricted_user(libraries, steady_cluster, start_fleet, tmp_path):
     cluster = steady_cluster(3, redis=True, tls=True)
-    ca, leader = cluster.describe()["tls"]["cacert"], cluster.wait_leader(PATIENCE_S)
+    ca = cluster.describe()["tls"]["cacert"]
+    leader = cluster.wait_leader(PATIENCE_S)
     passwords = admit(libraries, tmp_path, {"KV_ENDPOINTS": ",".join(cluster.endpoints), "KV_CACERT": ca})
+
     # A first login hashes the password. On a busy machine, several at once outlast the libraries' timeout of 1 s.
     for node, (user, password) in product(cluster.topology.nodes, passwords.items()):
         with Redis.from_url(f"rediss://{node.redis}", username=user, password=password, ssl_ca_certs=ca) as client:
             client.ping()
+
     fleet = start_fleet(cluster, libraries, passwords, REDIS_CA=ca)
     fleet.check_results()
     for app in fleet.apps.values():
         app.produce(1_000_000, 1)
-    fleet.wait_until_resumed(0)
+    fleet.wait_until_resumed(since=0)
+
     cluster.kill(leader)
     fleet.wait_until_resumed(time.monotonic())
 
@@ -126,14 +130,18 @@ def test_every_library_fails_over_with_tls_as_a_restricted_user(libraries, stead
 def test_restricted_clients_in_other_languages_resume_during_a_kill_and_a_freeze(kv_cluster, start_fleet, tmp_path):
     """Each node fails as the leader, so also the one from which a client takes its events."""
     cluster = kv_cluster(3, redis=True, timeout_s=PATIENCE_S)
-    names, env = cluster.topology.names, {"KV_ENDPOINTS": ",".join(cluster.endpoints)}
+    names = cluster.topology.names
+    env = {"KV_ENDPOINTS": ",".join(cluster.endpoints)}
     passwords = admit(OTHER_LANGUAGES, tmp_path, env)
     env |= {"KV_USER": "root", "KV_PASSWORD": passwords["root"]}
+
     fleet = start_fleet(cluster, OTHER_LANGUAGES, passwords)
     for app in fleet.apps.values():
         app.produce(1_000_000, 0.1)
-    fleet.wait_until_resumed(0)
-    faults, late = {"kill": (cluster.kill, cluster.start), "freeze": (cluster.pause, cluster.resume)}, []
+    fleet.wait_until_resumed(since=0)
+
+    faults = {"kill": (cluster.kill, cluster.start), "freeze": (cluster.pause, cluster.resume)}
+    late = []
     for (kind, (inject, recover)), leader in product(faults.items(), names):
         wait_for(lambda leader=leader: kv("member", "transfer", leader, env=env).returncode == 0)
         fleet.wait_until_resumed(time.monotonic() + 2)
@@ -158,7 +166,8 @@ def test_job_workers_resume_during_each_leader_fault_and_lose_no_acknowledged_jo
     kv_cluster, start_fleet, sentinel_client
 ):
     cluster = kv_cluster(3, redis=True, proxy=True, timeout_s=PATIENCE_S)
-    names, fleet = cluster.topology.names, start_fleet(cluster)
+    names = cluster.topology.names
+    fleet = start_fleet(cluster)
     faults = {
         "kill": (cluster.kill, cluster.start),
         "freeze": (cluster.pause, cluster.resume),
@@ -168,17 +177,22 @@ def test_job_workers_resume_during_each_leader_fault_and_lose_no_acknowledged_jo
         ),
         "stop": (cluster.stop, cluster.start),
     }
+
     for setting, value in (("db5_bytes_max", CACHE_BYTES_MAX), ("db5_evict", 1)):
         done = kv("settings", "set", setting, str(value), "--endpoints", ",".join(cluster.endpoints))
         assert done.returncode == 0, done.stderr
+
     for app in fleet.apps.values():
         app.produce(1_000_000, 0.75 if app.library == "rq" else 0.25)  # RQ forks for each job
-    fleet.wait_until_resumed(0)
-    gaps, end = defaultdict(list), time.monotonic() + FAULT_PHASE_S
+    fleet.wait_until_resumed(since=0)
+
+    gaps = defaultdict(list)
+    end = time.monotonic() + FAULT_PHASE_S
     for kind in cycle(faults):
         if len(gaps) == len(faults) and time.monotonic() >= end:
             break
-        (inject, recover), leader = faults[kind], cluster.wait_leader(PATIENCE_S)
+        inject, recover = faults[kind]
+        leader = cluster.wait_leader(PATIENCE_S)
         inject(leader)
         gaps[kind].append(fleet.wait_until_resumed(time.monotonic()))
         print(f"{kind} of {leader}:", ", ".join(f"{library} {gap:.1f} s" for library, gap in gaps[kind][-1].items()))
@@ -192,6 +206,7 @@ def test_job_workers_resume_during_each_leader_fault_and_lose_no_acknowledged_jo
     with sentinel_client(cluster, db=2) as client:
         client.delete(*RQ_LOCKS)
         assert 0 < client.info("keyspace")["db5"]["keys"] < len(acknowledged["django"]) / 2
+
     print(f"\nfaults: { {kind: len(each) for kind, each in gaps.items()} }")
     longest = {(kind, library): max(gap[library] for gap in gaps[kind]) for kind in gaps for library in WORKERS}
     for library in WORKERS:
@@ -205,6 +220,7 @@ def test_job_workers_resume_during_each_leader_fault_and_lose_no_acknowledged_jo
     fleet.wait_until_none(
         lambda app: app.library in ("celery", "rq") and all(event.time < healed for event in app.events("scheduled"))
     )
+
     for library, app in fleet.apps.items():
         lost = len(acknowledged[library] - app.jobs("ran"))
         print(f"{library}: {len(acknowledged[library])} acknowledged, {lost} lost, {app.starts} workers started")
@@ -219,10 +235,12 @@ def test_sentinel_ports_and_subscriber_counts_span_nodes_and_workers(steady_clus
     nodes = cluster.topology.nodes
     logs = [cluster.topology.log_path(node.name).read_text() for node in nodes]
     ports = [int(re.search(r'"sentinel": "[^"]*:(\d+)"', log)[1]) for log in logs]
+
     with ExitStack() as stack:
         sentinel = stack.enter_context(Redis(HOST, ports[0]))
         assert sentinel.info()["redis_mode"] == "sentinel"
         wait_for(lambda: {int(each["port"]) for each in sentinel.sentinel_sentinels("mymaster")} == set(ports[1:]))
+
         clients = [stack.enter_context(Redis(HOST, node.redis_port)) for node in nodes]
         for client in clients:
             subscriber = stack.enter_context(client.pubsub())
@@ -270,7 +288,8 @@ def start_haproxy(tmp_path):
                 http_port = node.http.rpartition(":")[2]
                 config = config.replace(f"10.0.0.{number}:6379 port 8480", f"{node.redis} port {http_port}")
             (tmp_path / "redis.cfg").write_text(config)
-            stack.callback(stack.enter_context(subprocess.Popen([HAPROXY, "-db", "-f", tmp_path / "redis.cfg"])).kill)
+            process = stack.enter_context(subprocess.Popen([HAPROXY, "-db", "-f", tmp_path / "redis.cfg"]))
+            stack.callback(process.kill)
             wait_for(ports.all_nodes_up)
             return ports
 
@@ -279,7 +298,9 @@ def start_haproxy(tmp_path):
 
 @pytest.mark.parametrize("failover", ["sentinel", "haproxy"])
 def test_a_rolling_restart_shows_no_error_to_clients_that_retry_lost_connections(failover, steady_cluster, request):
-    cluster, stop, haproxy = steady_cluster(3, redis=True), Event(), None
+    cluster = steady_cluster(3, redis=True)
+    stop = Event()
+    haproxy = None
     if failover == "sentinel":
         client = request.getfixturevalue("sentinel_client")(cluster)
     else:
@@ -299,7 +320,7 @@ def test_a_rolling_restart_shows_no_error_to_clients_that_retry_lost_connections
     with client, ThreadPoolExecutor() as pool:
         workers = [pool.submit(work, f"key{number}") for number in range(4)]
         try:
-            for name in [*cluster.topology.names, None]:
+            for name in [*cluster.topology.names, None]:  # each node, and then whichever leads
                 stopped = name or cluster.wait_leader(PATIENCE_S)
                 cluster.stop(stopped)
                 assert client.info("replication")["kv_node"] != stopped
@@ -318,15 +339,18 @@ def test_haproxy_moves_a_blocked_client_without_a_timeout_to_another_node(fault,
     other = Redis.from_url(f"redis://{cluster.topology.nodes[1].redis}", retry=RETRY)
     haproxy = start_haproxy(cluster)
     port = haproxy.redis
+
     with other, Redis(HOST, port, retry=RETRY, socket_timeout=None) as client, ThreadPoolExecutor() as pool:
         other.sadd("first", "collection")  # that needs all members
         popped = pool.submit(client.blpop, "queue", 60)
         wait_for(lambda: client.info("clients")["blocked_clients"])
+
         getattr(cluster, fault)("n1")
         while not popped.done():
             with suppress(RedisError):
                 other.rpush("queue", "job")
             time.sleep(0.5)
+
         assert popped.result() == (b"queue", b"job")
         # During an election both survivors can fail their checks, and the client moves to the first that passes again.
         assert client.info("replication")["kv_node"] in ("n2", "n3")

@@ -80,7 +80,7 @@ SKIPPED_TESTS = {
 
 @pytest.fixture(scope="module")
 def address(tmp_path_factory):
-    cluster = bring_up(tmp_path_factory.mktemp("suite") / "cluster", 1, timeout_s=120, redis=True)
+    cluster = bring_up(tmp_path_factory.mktemp("suite") / "cluster", nodes=1, timeout_s=120, redis=True)
     yield cluster.topology.node("n1").redis.split(":")
     cluster.kill("n1")
 
@@ -91,13 +91,16 @@ def copy_suite(tests: Path) -> None:
         client.write(SKIP_TUNING_SCRIPT)
     with (tests / "support" / "util.tcl").open("a") as util:  # suites that run at once would choose the same port
         util.write(f"\nproc find_available_port args {{ return {free_ports(1)[0]} }}\n")
+
     scripting = tests / "unit" / "scripting.tcl"  # runs its tests with FCALL, and again with EVAL
     scripting.write_text(scripting.read_text().replace("foreach is_eval {0 1}", "foreach is_eval {1}"))
+
     lists = tests / "unit" / "type" / "list.tcl"
     text = lists.read_text()
     for name, line, wait in EXTRA_WAITS:
-        at = text.index("\n", text.index(line, text.index(f'test "{name}"')))
-        text = f"{text[:at]}\n{wait}{text[at:]}"
+        test_start = text.index(f'test "{name}"')
+        line_end = text.index("\n", text.index(line, test_start))
+        text = f"{text[:line_end]}\n{wait}{text[line_end:]}"
     lists.write_text(text)
 
 
@@ -113,8 +116,10 @@ def test_unit_of_redis_own_test_suite_passes(unit, address, tmp_path):
         *("--tags", "-needs:debug -needs:repl -needs:config-maxmemory -slow", *skips),
     ]
     environment = {"PATH": os.environ["PATH"], "TERM": "dumb"}
+
     output = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=900).stdout
     (tmp_path / "output").write_text(output)
+
     passed, skipped = (len(re.findall(rf"^\[(?:{mark})\]", output, re.MULTILINE)) for mark in ("ok", "skip|ignore"))
     print(f"{unit}: {passed} passed, {skipped} skipped")
     assert "All tests passed without errors" in output, output.partition("!!! WARNING")[2] or output[-2_000:]

@@ -52,10 +52,12 @@ async def test_acknowledged_writes_are_found_at_every_level(cluster: Cluster) ->
 
 async def test_changes_that_bypass_the_ledger_are_detected(cluster: Cluster) -> None:
     ledger = await write_sample_keys(cluster)
+
     async with AsyncClient(cluster.topology.endpoints) as client:
         await client.delete(KEYS[3])
         await client.put(KEYS[5], b"another value")
         await client.put(b"audit/stranger", b"")
+
     report = await audit_all_nodes(cluster, ledger)
     assert finding_kinds(report) == {KEYS[3]: "lost", KEYS[5]: "altered", b"audit/stranger": "invented"}
 
@@ -65,6 +67,7 @@ async def test_node_that_lost_its_data_is_detected(cluster: Cluster) -> None:
     cluster.kill("n1")
     shutil.rmtree(cluster.topology.data_dir("n1"))
     cluster.restart("n1")
+
     report = await audit_all_nodes(cluster, ledger)
     assert finding_kinds(report) == dict.fromkeys(KEYS[:-1], "lost")
 

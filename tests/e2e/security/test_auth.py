@@ -28,35 +28,38 @@ def test_auth_is_enabled_used_and_disabled(
     steady_cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: Captured
 ) -> None:
     cluster = steady_cluster(3, env={"KV_AUDIT_LOG": str(tmp_path / "audit.log"), "KV_LOG_LEVEL": "debug"})
-    run = kv = Kv(cluster.endpoints, monkeypatch, capfdbinary)
-    assert "disabled" in run("auth", "status")
-    run("put", "other/1", "theirs")
-    run("auth", "enable", "--keep-password", code=4)
-    run("auth", "enable", "--new-password-file", "-", stdin=f"{ROOT_PASSWORD}\n")
-    run("get", "other/1", code=6)
+    kv = Kv(cluster.endpoints, monkeypatch, capfdbinary)
+    assert "disabled" in kv("auth", "status")
+    kv("put", "other/1", "theirs")
+
+    kv("auth", "enable", "--keep-password", code=4)
+    kv("auth", "enable", "--new-password-file", "-", stdin=f"{ROOT_PASSWORD}\n")
+    kv("get", "other/1", code=6)
     monkeypatch.setenv("KV_USER", "root")
-    run("get", "other/1", "--password-file", "-", stdin="a wrong one\n", code=6)
+    kv("get", "other/1", "--password-file", "-", stdin="a wrong one\n", code=6)
     monkeypatch.setenv("KV_PASSWORD", ROOT_PASSWORD)
-    assert run("get", "other/1") == "theirs"
-    run("user", "add", "app", "--new-password-file", "-", stdin=f"{APP_PASSWORD}\n")
-    run("role", "add", "apps")
-    run("role", "grant", "apps", "read,write,delete,watch,lease", "--prefix", "app/")
-    run("user", "grant", "app", "apps")
-    assert "prefix app/" in run("role", "show", "apps")
-    assert json.loads(run("user", "list", "-o", "json"))["users"][0] == {
+    assert kv("get", "other/1") == "theirs"
+
+    kv("user", "add", "app", "--new-password-file", "-", stdin=f"{APP_PASSWORD}\n")
+    kv("role", "add", "apps")
+    kv("role", "grant", "apps", "read,write,delete,watch,lease", "--prefix", "app/")
+    kv("user", "grant", "app", "apps")
+    assert "prefix app/" in kv("role", "show", "apps")
+    assert json.loads(kv("user", "list", "-o", "json"))["users"][0] == {
         "name": "app",
         "password": True,
         "roles": ["apps"],
     }
+
     monkeypatch.delenv("KV_USER")
     monkeypatch.delenv("KV_PASSWORD")
     token = kv("token", "--user", "app", "--password-file", "-", stdin=f"{APP_PASSWORD}\n").strip()
     monkeypatch.setenv("KV_TOKEN", token)
-    run("put", "app/1", "mine")
-    run("put", "other/1", "mine", code=6)
-    run("get", "--prefix", "", code=6)
-    assert "you are app" in run("auth", "status")
-    run("user", "list", code=6)
+    kv("put", "app/1", "mine")
+    kv("put", "other/1", "mine", code=6)
+    kv("get", "--prefix", "", code=6)
+    assert "you are app" in kv("auth", "status")
+    kv("user", "list", code=6)
 
     # Every node enforces the same permissions, and a revocation applies on all of them.
     with Client(cluster.endpoints, user="root", password=ROOT_PASSWORD) as root:
@@ -69,10 +72,12 @@ def test_auth_is_enabled_used_and_disabled(
                     app.get(b"other/1")
                 with app.lease(ttl_seconds=60), app.lock("app/lock"):
                     pass
+
         # The token outlives every process; the leader's successor knows it.
         cluster.restart(cluster.topology.names[0])
         with Client([cluster.topology.nodes[0].http], token=token, timeout_s=20.0) as app:
             assert app.get_value(b"app/1") == b"mine"
+
         root.revoke_role("app", "apps")
         for node in cluster.topology.nodes:
             with Client([node.http], token=token) as app:
@@ -80,37 +85,44 @@ def test_auth_is_enabled_used_and_disabled(
                     app.get(b"app/1")
                 with pytest.raises(Forbidden):
                     app.put(b"app/1", b"late")
+
         root.set_password("app", "yet another one")
         for node in cluster.topology.nodes:
             with Client([node.http], token=token) as app, pytest.raises(Unauthenticated):
                 app.get(b"app/1")
         assert root.get_value(b"app/1") == b"mine"
+
         digests = wait_for(lambda: member_digests(root))
         assert len(digests) == 1
         responses = all_get_responses(cluster, root.get_token("root", ROOT_PASSWORD)[0])
         root.disable_auth()
         root.put(b"other/2", b"", level="all")
-    run("get", "other/1")
+    kv("get", "other/1")
 
     # Passwords and tokens are never stored; signing keys and hashes only in the nodes' data.
-    run("snapshot", "save", str(tmp_path / "backup"))
+    kv("snapshot", "save", str(tmp_path / "backup"))
     auth = verify(OsDisk(), str(tmp_path / "backup"))[1].auth
     secrets = [each for _, key in auth.keys for each in secret_encodings(key)]
     secrets += [each for user in auth.users.values() for each in secret_encodings(user.password)]
     never_stored = [b"MARKER", token.encode(), token.rpartition(".")[2].encode()]
-    logs = 0
+
+    log_count = 0
     for path in cluster.topology.directory.rglob("*"):
         if path.is_file():
-            logs += path.name == "log"
-            private = "log" not in path.name
+            log_count += path.name == "log"
+            may_hold_keys = "log" not in path.name
             content = b""
             with suppress(FileNotFoundError):  # the nodes are running, and replace files
                 content = path.read_bytes()
-            assert not [each for each in (never_stored if private else never_stored + secrets) if each in content], path
-    assert logs == 3
+            assert not [
+                each for each in (never_stored if may_hold_keys else never_stored + secrets) if each in content
+            ], path
+    assert log_count == 3
+
     wait_for(lambda: (tmp_path / "audit.log").read_bytes().count(b"login") > 3)
     audit = (tmp_path / "audit.log").read_bytes()
     assert b"app/1" in audit
+
     metrics = [urllib.request.urlopen(f"{node.http}/metrics").read() for node in cluster.topology.nodes]
     # The output of `kv token` is the only place where a token may appear.
     outputs = [each for each in kv.output if each.strip() != token.encode()]
@@ -119,6 +131,7 @@ def test_auth_is_enabled_used_and_disabled(
     arguments = [Path(f"/proc/{process.pid}/cmdline").read_bytes() for process in processes]
     assert sum(b"serve" in each and str(cluster.topology.directory).encode() in each for each in arguments) == 3
     assert len(responses) > 40
+
     for each in (audit, *metrics, *outputs, *responses, *arguments):
         assert not [secret for secret in never_stored + secrets if secret in each]
 
@@ -157,6 +170,7 @@ async def test_no_write_on_any_node_is_applied_after_a_revocation(steady_cluster
     cluster = steady_cluster(3)
     async with AsyncClient(cluster.endpoints) as client:
         await client.enable_auth(ROOT_PASSWORD)
+
     async with AsyncClient(cluster.endpoints, user="root", password=ROOT_PASSWORD) as root:
         await root.add_role("writers")
         await root.grant_permission("writers", ["write"], prefix=b"w/")
@@ -164,15 +178,18 @@ async def test_no_write_on_any_node_is_applied_after_a_revocation(steady_cluster
         await root.grant_role("w", "writers")
         token, _ = await root.get_token("w", APP_PASSWORD)
         await root.put(b"granted", b"", level="all")  # a node may refuse the token until it has applied the grant
+
         writers = [asyncio.create_task(write_until_forbidden(cluster, number, token)) for number in range(3)]
         async with asyncio.timeout(30):
             for number in range(3):
                 while (await root.range(prefix=b"w/%d/" % number)).count < 20:
                     await asyncio.sleep(0.02)
+
         await root.revoke_role("w", "writers")
         mark = await root.put(b"mark", b"")
         assert mark.revision is not None
         acknowledged = await asyncio.gather(*writers)
+
         assert all(acknowledged)
         assert max(revision for revisions in acknowledged for revision in revisions) < mark.revision
         newest = max([record.mod_revision async for _, record in root.scan(prefix=b"w/")])

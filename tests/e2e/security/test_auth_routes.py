@@ -49,6 +49,7 @@ def create_users(cluster: Cluster) -> dict[str, str]:
     with Client(cluster.endpoints, timeout_s=PATIENCE_S) as client:
         client.put(b"a/1", b"mine")
         client.enable_auth(PASSWORD)
+
     tokens = {}
     with Client(cluster.endpoints, user="root", password=PASSWORD, timeout_s=PATIENCE_S) as root:
         for name in ("nobody", *VERBS):
@@ -72,6 +73,7 @@ def test_every_role_gets_exactly_its_permissions_on_every_node(steady_cluster: C
     tokens = create_users(cluster)
     checked = 0
     requests = [(each, request) for each in OPERATIONS for request in each.requests if isinstance(request, Http)]
+
     for node in cluster.topology.nodes:
         connection = NodeConnection(node)
         for operation, request in requests:
@@ -90,6 +92,7 @@ def test_every_role_gets_exactly_its_permissions_on_every_node(steady_cluster: C
                     assert (status, problem["code"]) == (403, "forbidden"), context
                     assert problem["outcome"] == (None if request.route.read else "not_applied"), context
                 checked += 1
+
     assert checked > 700
 
 
@@ -97,10 +100,13 @@ def test_every_role_gets_exactly_its_permissions_on_every_node(steady_cluster: C
 async def test_revocation_takes_effect_as_soon_as_a_node_applies_it(
     kv_cluster: ClusterFactory,
 ) -> None:
-    """A read at level ONE is authorized by its node's applied state. It is refused as soon as the node has applied the
-    revocation, even if the node was far behind."""
+    """A read at level ONE is authorized by its node's applied state.
+
+    It is refused as soon as the node has applied the revocation, even if the node was far behind.
+    """
     cluster = kv_cluster(3, proxy=True)
     tokens = await asyncio.to_thread(create_users, cluster)
+
     async with AsyncClient(cluster.endpoints, user="root", password=PASSWORD, timeout_s=20.0) as root:
         for turn in range(10):
             await root.revoke_role("read", "read")
@@ -116,6 +122,7 @@ async def test_revocation_takes_effect_as_soon_as_a_node_applies_it(
                             await asyncio.sleep(0.01)
                     with pytest.raises(Forbidden):
                         await reader.get(b"a/1", level="one")
+
             await root.grant_role("read", "read")
             mark = await root.put(b"mark", b"%d" % turn, level="all")
             for node in cluster.topology.nodes:

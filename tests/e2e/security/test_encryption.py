@@ -74,10 +74,12 @@ async def test_key_rotation_under_load_never_leaves_plaintext_on_disk(
 ) -> None:
     cluster = steady_cluster(3, env={"KV_ENCRYPTION_KEY_FILE": str(key_file)})
     kv = Kv(cluster.endpoints, monkeypatch, capfdbinary)
+
     async with AsyncClient(cluster.endpoints, timeout_s=PATIENCE_S) as client:
         await client.put(b"first", MARKER, level="all")
         await client.put(b"one", MARKER, level="one")
         await asyncio.to_thread(kv, "snapshot", "save", str(tmp_path / "backup"))
+
         stop = asyncio.Event()
         load = asyncio.create_task(put_until(client, stop))
         write_key_file(key_file, line(2), line(1))
@@ -86,16 +88,19 @@ async def test_key_rotation_under_load_never_leaves_plaintext_on_disk(
             assert process is not None
             os.kill(process.pid, signal.SIGHUP)
         await asyncio.to_thread(wait_until_reencrypted, cluster, "2")
+
         write_key_file(key_file, line(2))  # the old key is not needed any more: only the backup has it
         await asyncio.to_thread(cluster.kill, "n2")
         await asyncio.to_thread(cluster.restart, "n2")
         while not load.done() and await client.get(b"load-20") is None:
             await asyncio.sleep(0.02)
+
         stop.set()
         assert await load > 20
         assert (await client.get(b"first")).value == MARKER  # type: ignore[union-attr]
         last = [await client.get(b"load-%d" % number) for number in range(20)]
         assert all(record is not None and record.value.startswith(MARKER) for record in last)
+
     cluster.down()
     for name in cluster.topology.names:
         assert files_containing(cluster.topology.data_dir(name), MARKER) == []
@@ -105,13 +110,22 @@ async def test_key_rotation_under_load_never_leaves_plaintext_on_disk(
     assert MARKER not in (tmp_path / "backup").read_bytes()
     kv("snapshot", "verify", str(tmp_path / "backup"), code=7)
     kv("snapshot", "verify", str(tmp_path / "backup"), "--encryption-key-file", str(key_file), code=7)
-    old = tmp_path / "old-keys"
-    write_key_file(old, line(1))
-    verified = kv.json("snapshot", "verify", str(tmp_path / "backup"), "--encryption-key-file", str(old))
+    old_key_file = tmp_path / "old-keys"
+    write_key_file(old_key_file, line(1))
+    verified = kv.json("snapshot", "verify", str(tmp_path / "backup"), "--encryption-key-file", str(old_key_file))
     assert (verified["key"], verified["bytes"]) == (1, (tmp_path / "backup").stat().st_size)
     assert verified["keys"] in (1, 2)  # the write at level one may not be handed over yet
+
     directory = tmp_path / "restored"
-    kv("snapshot", "restore", str(tmp_path / "backup"), "--data-dir", str(directory), "--encryption-key-file", str(old))
+    kv(
+        "snapshot",
+        "restore",
+        str(tmp_path / "backup"),
+        "--data-dir",
+        str(directory),
+        "--encryption-key-file",
+        str(old_key_file),
+    )
     assert files_containing(directory, MARKER) == []
 
 
@@ -133,9 +147,11 @@ async def test_missing_or_wrong_key_stops_the_start_and_changes_nothing(
         return result.stderr
 
     assert "key 1, and no keys were given" in refused_start()
+
     write_key_file(key_file, line(2).replace("2 ", "1 ", 1))
     monkeypatch.setenv("KV_ENCRYPTION_KEY_FILE", str(key_file))
     assert "another key 1" in refused_start()
+
     write_key_file(key_file, line(1))
     cluster.up()
     async with AsyncClient(cluster.endpoints, timeout_s=PATIENCE_S) as client:
@@ -152,13 +168,16 @@ async def test_encryption_is_turned_on_and_off_for_a_directory_that_is_in_use(
         await client.put(b"one", MARKER, level="one")
     cluster.down()
     assert files_containing(cluster.topology.data_dir("n1"), MARKER) != []
+
     cluster = Cluster(cluster.topology, env={"KV_ENCRYPTION_KEY_FILE": str(key_file)})
     cluster.up()
     try:
         await asyncio.to_thread(wait_until_reencrypted, cluster, "1")
         assert files_containing(cluster.topology.data_dir("n1"), MARKER) == []
+
         write_key_file(key_file, "plain\n", line(1))
         await asyncio.to_thread(wait_until_reencrypted, cluster, "0")
+
         cluster.down()
         cluster = Cluster(cluster.topology)
         cluster.up()

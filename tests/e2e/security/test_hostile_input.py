@@ -84,8 +84,9 @@ def test_garbage_on_the_peer_port_is_counted_and_survived(cluster: Cluster) -> N
     ):
         assert request_json(f"{node.http}/v1/kv/before")[0] == 200
         assert send_raw(node.peer_port, data) == b"" or data == b"", "the peer port responded to garbage"
+
     with urllib.request.urlopen(f"{node.http}/metrics", timeout=10) as response:
         lines = response.read().decode().splitlines()
-    bad = sum(float(line.split()[1]) for line in lines if line.startswith("kv_peer_bad_frames_total"))
-    assert bad >= 3
+    bad_frames = sum(float(line.split()[1]) for line in lines if line.startswith("kv_peer_bad_frames_total"))
+    assert bad_frames >= 3
     assert request_json(f"{node.http}/v1/kv/after?level=all")[0] == 200

@@ -84,9 +84,11 @@ def set_trap(directory: Path) -> dict[str, str]:
 def test_pickle_trap_detects_unpickling(tmp_path: Path, unpickling: str) -> None:
     environment = os.environ | set_trap(tmp_path / "trap")
     program = f"import io; data = b'I1\\n.'; file = io.BytesIO(data); {unpickling}; print('unpickled')"
+
     result = subprocess.run(
         [sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=False
     )
+
     assert "something is unpickled" in result.stderr
     assert result.stdout == ""
     assert len(list((tmp_path / "trap").glob("used-*"))) == 1
@@ -112,10 +114,12 @@ async def test_writes_membership_snapshots_and_restart_never_use_pickle(
     lagging, other = (name for name in cluster.topology.names if name != leader)
     pids = {process.pid for name in cluster.topology.names if (process := cluster.process(name)) is not None}
     endpoints = [cluster.topology.node(name).http for name in (leader, other)]
+
     async with AsyncClient(endpoints, timeout_s=20) as client:
         await client.put(b"first", b"1", level="all")
         await client.add_member("n4", f"{HOST}:{free_ports(1)[0]}")
         await client.remove_member("n4")
+
         assert cluster.kill(lagging)
         for number in range(2 * SEGMENT_BYTES // VALUE_BYTES_MAX + 4):
             await client.put(b"large-%d" % (number % 4), bytes(VALUE_BYTES_MAX))
@@ -124,13 +128,16 @@ async def test_writes_membership_snapshots_and_restart_never_use_pickle(
         cluster.restart(lagging)
         await client.put(b"last", b"2", level="all")
         assert list((cluster.topology.data_dir(lagging) / "snapshots").glob("*.snap"))
+
     for name in cluster.topology.names:
         cluster.restart(name)
         pids |= {process.pid for name in cluster.topology.names if (process := cluster.process(name)) is not None}
+
     for node in cluster.topology.nodes:
         async with AsyncClient([node.http], timeout_s=20) as client:
             assert await client.get_value(b"first") == b"1"
             assert await client.get_value(b"last") == b"2"
             assert await client.get_value(b"large-3") == bytes(VALUE_BYTES_MAX)
+
     assert {int(path.name.removeprefix("set-")) for path in trap.glob("set-*")} >= pids, "a node had no trap"
     assert [path.read_text() for path in trap.glob("used-*")] == []

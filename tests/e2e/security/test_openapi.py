@@ -35,6 +35,7 @@ def test_fuzzed_requests_get_documented_responses_and_the_cluster_survives(
         report = fuzz(node.http, folder, *options, seed=seed, bound_s=900, timeout_ms=300)
         assert not report.failures, report.failures
         assert report.cases > 500
+
     for node in nodes:
         fetch(f"{node.http}/v1/kv/after?level=all", "PUT", node.name.encode())
         for other in nodes:

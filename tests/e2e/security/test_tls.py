@@ -43,21 +43,25 @@ def test_cluster_up_with_tls_creates_working_certificates(cluster_dir: Path) -> 
     options = ("--dir", str(cluster_dir), "-o", "json")
     done = kv("cluster", "up", "--nodes", "3", "--tls", *options, env=STEADY)
     assert done.returncode == 0, done.stderr
+
     document = json.loads(done.stdout)
     assert all(endpoint.startswith("https://127.0.0.1:") for endpoint in document["endpoints"])
     assert document["endpoints"] == [node["http"] for node in document["nodes"]]
     assert f"KV_CACERT={cluster_dir}/tls/ca.pem" in kv("cluster", "env", "--dir", str(cluster_dir)).stdout
+
     keys = list((cluster_dir / "tls").glob("*-key.pem"))
     assert len(keys) == 5  # the CA's, three nodes', a client's
     assert {key.stat().st_mode & 0o777 for key in keys} == {0o600}
     assert sorted(node["role"] for node in nodes_with_roles(cluster_dir)) == ["follower", "follower", "leader"]
+
     flags = ["--endpoints", ",".join(document["endpoints"])]
     assert kv("put", "a", "b", *flags).returncode == 3  # the CA is not trusted
     flags += [word for name, path in document["tls"].items() for word in (f"--{name}", path)]
     assert kv("put", "a", "b", *flags).returncode == 0
     members = json.loads(kv("status", "-o", "json", *flags).stdout)["members"]
     assert [member["http"] for member in members] == document["endpoints"]
-    assert bring_up(cluster_dir, 3, tls=True).endpoints == document["endpoints"]
+
+    assert bring_up(cluster_dir, nodes=3, tls=True).endpoints == document["endpoints"]
     purge(Cluster.open(cluster_dir))
     assert not cluster_dir.exists()
 
@@ -66,7 +70,8 @@ def test_cluster_up_with_tls_creates_working_certificates(cluster_dir: Path) -> 
 def test_node_logs_and_counts_refused_connections_on_each_port(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
     cluster = kv_cluster(2, tls=True, redis=True, env={"KV_TLS_CLIENT_AUTH": "required"})
     node = cluster.topology.node("n1")
-    ours, foreign = Pki.__new__(Pki), Pki(tmp_path / "stranger")
+    ours = Pki.__new__(Pki)  # it gets the cluster's CA below, and must not create one
+    foreign = Pki(tmp_path / "stranger")
     assert cluster.topology.tls is not None
     ours.directory = cluster.topology.tls.directory
     assert node.redis_port is not None
@@ -78,15 +83,21 @@ def test_node_logs_and_counts_refused_connections_on_each_port(kv_cluster: Clust
         "expired": ours.context(ours.node("old", age_days=400)),
     }
     expected = {(listener, reason) for listener in ports for reason in contexts} | {("peer", "wrong_name")}
+
     for port in ports.values():
         for context in contexts.values():
             _assert_connection_refused(port, context)
+
     # A valid node certificate, but the handshake names another node.
     with _dial(node.peer_port, ours.context(ours.node("n9"))) as connection:
         view = probe.cluster_view(node)
         assert view is not None
-        connection.sendall(framing.encode_greeting(framing.Hello(1, view["cluster_id"], "n2", "id", 1, "https://x")))
+        hello = framing.Hello(
+            protocol=1, cluster_id=view["cluster_id"], name="n2", identity="id", incarnation=1, http="https://x"
+        )
+        connection.sendall(framing.encode_greeting(hello))
         assert connection.recv(1) != b""  # a refusal, with the reason
+
     deadline = time.monotonic() + PATIENCE_S
     while True:
         log_entries = [
@@ -99,6 +110,7 @@ def test_node_logs_and_counts_refused_connections_on_each_port(kv_cluster: Clust
             break
         assert time.monotonic() < deadline, expected - details.keys()
         time.sleep(0.05)
+
     for listener, reason in expected:
         count = probe.metric(node, f'kv_tls_refused_total{{door="{listener}",reason="{reason}"}}')
         assert count is not None, (listener, reason)
@@ -134,25 +146,24 @@ async def test_a_node_joins_a_cluster_with_tls_by_its_own_certificate(
     assert certificates is not None
     certificate = authority.make_node(certificates.directory, "n9")
     joiners = ExtraNodes(tmp_path)
+
     try:
         async with AsyncClient(cluster.endpoints, tls=cluster.tls, timeout_s=20.0) as client:
             await client.put(b"k", b"v")
             await client.add_member("n9", joiners.reserve_addresses("n9"))
             flags = (
-                "--tls-cert",
-                str(certificate.cert),
-                "--tls-key",
-                str(certificate.key),
-                "--tls-ca",
-                str(certificates.ca),
+                *("--tls-cert", str(certificate.cert)),
+                *("--tls-key", str(certificate.key)),
+                *("--tls-ca", str(certificates.ca)),
             )
             joiners.start("n9", cluster.endpoints[0], None, *flags)
             async with asyncio.timeout(PATIENCE_S):
-                while not any(m.name == "n9" and m.voter for m in (await client.cluster()).members):
+                while not any(member.name == "n9" and member.voter for member in (await client.cluster()).members):
                     await asyncio.sleep(0.05)
-        own = joiners.http["n9"].replace("http:", "https:")
-        async with AsyncClient([own], tls=cluster.tls, timeout_s=20.0) as alone:
-            assert await alone.get_value(b"k", level="all") == b"v"
+
+        new_endpoint = joiners.http["n9"].replace("http:", "https:")
+        async with AsyncClient([new_endpoint], tls=cluster.tls, timeout_s=20.0) as at_new_node:
+            assert await at_new_node.get_value(b"k", level="all") == b"v"
     finally:
         joiners.stop()
 
@@ -166,6 +177,7 @@ async def test_the_ca_is_replaced_under_load_and_no_request_fails(
     rotation = await asyncio.to_thread(CaRotation, cluster, tmp_path)
     load = [asyncio.create_task(rotation.load(number)) for number in range(4)]
     load.append(asyncio.create_task(rotation.load_by_new_clients()))
+
     try:
         for step in (
             rotation.trust_both_cas,
@@ -180,16 +192,18 @@ async def test_the_ca_is_replaced_under_load_and_no_request_fails(
             async with asyncio.timeout(PATIENCE_S):
                 while any(count < before + 6 for count, before in zip(rotation.counts, counts_before, strict=True)):
                     await asyncio.sleep(0.02)
-                    assert not any(task.done() for task in load), [t.exception() for t in load if t.done()]
+                    assert not any(task.done() for task in load), [task.exception() for task in load if task.done()]
     finally:
         rotation.stopped = True
         failed = [each for each in await asyncio.gather(*load, return_exceptions=True) if each is not None]
+
     assert failed == []
     assert sum(rotation.counts) > 100
     for node in cluster.topology.nodes:
         assert probe.metric(node, 'kv_tls_reloads_total{outcome="failed"}') == 0
         assert probe.metric(node, 'kv_tls_reloads_total{outcome="ok"}') == 3
         assert probe.metric(node, 'kv_tls_refused_total{door="peer",reason="unknown_ca"}') is None
+
     with pytest.raises(CannotConnect, match="rejected this side's certificate"):
         async with AsyncClient(cluster.endpoints, tls=rotation.revoked, timeout_s=PATIENCE_S) as late:
             await late.put(b"late", b"v")
@@ -207,12 +221,14 @@ class CaRotation:
         for name in cluster.topology.names:
             authority.make_node(self._new, name)
         self._client = authority.make_client(self._new, "admin")
+
         old = directory / "old"
         shutil.copytree(self._files.directory, old)
         self._bundle = (old / "ca.pem").read_bytes() + (self._new / "ca.pem").read_bytes()
         self.revoked = Tls(str(self._new / "ca.pem"), str(old / "client-admin.pem"), str(old / "client-admin-key.pem"))
+
         self.stopped = False
-        self.counts = [0] * 5
+        self.counts = [0] * 5  # of four lasting clients, and of all new ones
         self._reloads = 0
 
     async def load(self, number: int) -> None:
@@ -225,7 +241,7 @@ class CaRotation:
         """Like `load`, but with a new client and connection for each operation."""
         while not self.stopped:
             async with AsyncClient(self.cluster.endpoints, tls=self.cluster.tls, timeout_s=PATIENCE_S) as client:
-                await self._operation(client, 4)
+                await self._operation(client, number=4)
 
     async def _operation(self, client: AsyncClient, number: int) -> None:
         value = b"%d" % self.counts[number]
@@ -265,8 +281,8 @@ class CaRotation:
                 await asyncio.sleep(0.02)
 
     def _reload_pending(self) -> bool:
-        read = [probe.metric(node, 'kv_tls_reloads_total{outcome="ok"}') for node in self.cluster.topology.nodes]
-        return any(count != self._reloads for count in read)
+        reloads = [probe.metric(node, 'kv_tls_reloads_total{outcome="ok"}') for node in self.cluster.topology.nodes]
+        return any(count != self._reloads for count in reloads)
 
     async def reconnect_peers(self) -> None:
         """Make peers repeat their handshakes with their current certificates."""

@@ -40,7 +40,7 @@ RSS_BYTES_MAX = (
 
 @pytest.mark.long
 async def test_overloaded_cluster_reports_true_outcomes_and_recovers(kv_cluster: ClusterFactory) -> None:
-    await overload(kv_cluster(3, program=PROGRAM), 160, 1 << 20, seconds=0)
+    await overload(kv_cluster(3, program=PROGRAM), connections=160, value_bytes=1 << 20, seconds=0)
 
 
 @pytest.mark.long
@@ -60,19 +60,25 @@ async def overload(cluster: Cluster, connections: int, value_bytes: int, seconds
 
     Each phase lasts until its expected result has been observed, however slow the machine is.
     """
-    ledger, responses, nodes = Ledger(), Counter[str](), cluster.topology.nodes
+    ledger = Ledger()
+    responses = Counter[str]()
+    nodes = cluster.topology.nodes
     leader = cluster.leader()
     leader_node, *others = sorted(nodes, key=lambda node: node.name != leader)
     pids = [process.pid for node in nodes if (process := cluster.process(node.name)) is not None]
+
     for node in nodes:
         await asyncio.to_thread(send_command, cluster, node.name, slow_sync_ms=(50, 200))
-    filler, stop = random.Random(1).randbytes(value_bytes), asyncio.Event()
+    filler = random.Random(1).randbytes(value_bytes)
+    stop = asyncio.Event()
     writers = [
         Writer(number, leader_node if number % 2 == 0 else others[number // 2 % 2], filler, ledger, responses)
         for number in range(connections)
     ]
     tasks = [asyncio.create_task(writer.run(stop)) for writer in writers]
-    started_at, rss_max = time.monotonic(), 0
+
+    started_at = time.monotonic()
+    rss_max = 0
     while not all(task.done() for task in tasks):
         elapsed = time.monotonic() - started_at
         # A megabyte on each connection is more than the queues hold.
@@ -83,6 +89,7 @@ async def overload(cluster: Cluster, connections: int, value_bytes: int, seconds
         await asyncio.sleep(0.05)
     await asyncio.gather(*tasks)
     assert overloaded, responses
+
     for node in nodes:
         await asyncio.to_thread(send_command, cluster, node.name, slow_sync_ms=(0, 0))
     async with AsyncClient(cluster.topology.endpoints, timeout_s=PATIENCE_S) as client, asyncio.timeout(PATIENCE_S):
@@ -91,6 +98,7 @@ async def overload(cluster: Cluster, connections: int, value_bytes: int, seconds
                 await client.put(b"after the overload", b"1", level="all")
                 break
     await wait_converged(cluster, PATIENCE_S)
+
     report = await audit_by_range(ledger, {node.name: node.http for node in nodes}, [b"admission/"], ["one"])
     assert report.findings == []
     return rss_max
@@ -135,6 +143,7 @@ class Writer:
         except (OSError, EOFError):
             self._disconnect()
             return False
+
         if response.headers.get("connection", "").lower() == "close":
             self._disconnect()
         payload = response.json()

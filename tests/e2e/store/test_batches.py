@@ -53,9 +53,9 @@ async def test_increments_in_batches_count_once_while_leaders_are_killed(kv_clus
         with Client(endpoints, timeout_s=PATIENCE_S, balance="round_robin") as client:
             revision = client.put(b"blocking", b"0", if_absent=True).revision
             for number in range(1, INCREMENTS + 1):
-                (results,) = client.batch([Put(b"blocking", b"%d" % number, if_revision=revision)])
-                assert isinstance(results, WriteResult), results
-                revision = results.revision
+                (result,) = client.batch([Put(b"blocking", b"%d" % number, if_revision=revision)])
+                assert isinstance(result, WriteResult), result
+                revision = result.revision
 
     async with (
         AsyncClient(endpoints, timeout_s=PATIENCE_S, batching=True, balance="least_connections") as automatic,
@@ -67,6 +67,7 @@ async def test_increments_in_batches_count_once_while_leaders_are_killed(kv_clus
             await asyncio.gather(*(count(automatic, key) for key in keys), batches(explicit, b"batch"), thread)
         done.set()
         await killing
+
         assert automatic.retries + explicit.retries > 0
         records = await explicit.batch([Get(key, "all") for key in [*keys, b"blocking"]])
         versions = [each.version for each in records if isinstance(each, Record)]

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.long
 def cluster(request, tmp_path):
     env = STEADY | {"PYTHONPATH": str(Path(__file__).parents[3])}
     try:
-        cluster = lifecycle.bring_up(tmp_path / "cluster", 3, env=env, tls=request.param, program=PROGRAM)
+        cluster = lifecycle.bring_up(tmp_path / "cluster", nodes=3, env=env, tls=request.param, program=PROGRAM)
         wait_for(lambda: all(total(cluster, name, "kv_busy_reporter_connected") == 2 for name in ("n1", "n2", "n3")))
         yield cluster
     finally:
@@ -27,7 +27,8 @@ def cluster(request, tmp_path):
 
 
 def total(cluster, name, metric):
-    url, context = f"{cluster.topology.node(name).http}/metrics", cluster.tls and cluster.tls.context()
+    url = f"{cluster.topology.node(name).http}/metrics"
+    context = cluster.tls and cluster.tls.context()
     with urllib.request.urlopen(url, timeout=PATIENCE_S, context=context) as page:
         return sum(float(line.split()[-1]) for line in page if line.startswith(metric.encode()))
 
@@ -42,7 +43,9 @@ def has_ended(pid):
 def test_busy_nodes_keep_their_leader_until_it_is_frozen(cluster):
     leader = cluster.wait_leader()
     followers = [node.name for node in cluster.topology.nodes if node.name != leader]
-    term, pid = total(cluster, leader, "kv_raft_term"), cluster.process(leader).pid
+    term = total(cluster, leader, "kv_raft_term")
+    pid = cluster.process(leader).pid
+
     for busy in (followers, [leader]):
         for name in busy:
             os.kill(cluster.process(name).pid, signal.SIGUSR1)

@@ -64,7 +64,9 @@ def test_every_activity_works_while_the_first_endpoint_fails(steady_cluster, rol
     leader = cluster.wait_leader(PATIENCE_S)
     nodes = sorted(cluster.topology.nodes, key=lambda node: node.name == leader, reverse=role == "leader")
     fail, heal = (partial(getattr(cluster, action), nodes[0].name) for action in (fault, repair))
+
     trials = asyncio.run(run_activities([node.http for node in nodes], Tls(cluster.tls.cacert), fail, heal))
+
     assert {name: trial.problem for name, trial in trials.items() if trial.problem} == {}
     assert trials["put"].kv.retries > 0
 
@@ -75,6 +77,7 @@ async def run_activities(endpoints, tls, fail, heal):
     async with AsyncExitStack() as stack:
         other = await stack.enter_async_context(AsyncClient(endpoints[::-1], tls=tls, timeout_s=PATIENCE_S, **ROOT))
         await enable_auth(other)
+
         clients = {}
         for name, activity in ACTIVITIES.items():
             options = activity.options | (ROOT if activity.admin else APPLICATION)
@@ -88,10 +91,12 @@ async def run_activities(endpoints, tls, fail, heal):
         )
         trials = {name: Trial(scenario, name, client) for name, client in clients.items()}
         tasks = [asyncio.create_task(trial.run(ACTIVITIES[name])) for name, trial in trials.items()]
+
         await asyncio.sleep(-scenario.now())
         await asyncio.to_thread(fail)
         await asyncio.sleep(END_S + 1)
         await asyncio.to_thread(heal)
+
         await put_everywhere(other, b"healed", b"")
         await other.get("healed", level="all")  # it waits for the pending writes of every node
         scenario.healed.set()

@@ -15,9 +15,11 @@ def test_mirror_at_level_one_starts_on_the_last_node_and_catches_up(steady_clust
         client.put("config/size", "1", level="all")
     for name in ("n1", "n2"):
         cluster.kill(name)
+
     with Client(cluster.endpoints, timeout_s=PATIENCE_S) as client:
         mirror = client.mirror("config/", decode=int, level="one")
         assert (mirror["size"], mirror.stale) == (1, True)
+
         cluster.start("n1")
         wait_for(lambda: not mirror.stale)
         client.put("config/size", "2")
@@ -32,6 +34,7 @@ def test_write_fails_over_from_a_frozen_leader_before_its_attempt_times_out(
     cluster = kv_cluster(nodes=3)
     leader = cluster.wait_leader()
     endpoints = dict(zip(("n1", "n2", "n3"), cluster.endpoints, strict=True))
+
     with Client([endpoints.pop(leader), *endpoints.values()], timeout_s=PATIENCE_S) as client:
         client.put("k", "before")
         cluster.pause(leader)

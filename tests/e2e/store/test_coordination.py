@@ -30,11 +30,13 @@ def test_blocking_client_supports_transactions_history_and_leases(steady_cluster
     with Client(cluster.topology.endpoints, timeout_s=PATIENCE_S, balance="round_robin") as client:
         first = client.put(b"k/\xff", b"\x80", if_absent=True)
         assert first.revision
+
         result = client.txn(
             [value(b"k/\xff") == b"\x80", ~exists(b"k/2"), version(b"k/\xff") < 2, mod_revision(b"none") == 0],
             [Put(b"k/2", b"two"), Get(b"k/\xff"), Range(prefix=b"l"), Delete(b"m"), Txn(then=[DeleteRange(b"n")])],
             [Get(b"k/2")],
         )
+
         assert result.succeeded
         assert result.revision == first.revision + 1
         put, got, ranged, deleted, nested = result.results
@@ -47,6 +49,7 @@ def test_blocking_client_supports_transactions_history_and_leases(steady_cluster
         assert (ranged.count, ranged.more, ranged.records) == (0, False, [])
         assert deleted == txn.DeleteDone(0)
         assert nested == txn.TxnDone(True, [txn.DeleteDone(0)])
+
         refused = client.txn([exists(b"none")], [Put(b"k/2", b"three")], [Get(b"k/2")])
         assert not refused.succeeded
         assert isinstance(refused.results[0], txn.GetDone)
@@ -67,12 +70,9 @@ def test_blocking_client_supports_transactions_history_and_leases(steady_cluster
             ("delete", b"k/2", None, 2),
             ("delete", b"k/\xff", None, 2),
         ]
-        assert [None if each.previous is None else each.previous.value for each in events] == [
-            None,
-            None,
-            b"two",
-            b"\x80",
-        ]
+        previous_values = [None if each.previous is None else each.previous.value for each in events]
+        assert previous_values == [None, None, b"two", b"\x80"]
+
         assert client.compact(result.revision) == result.revision
         for endpoint in cluster.topology.endpoints:  # each node applies the compaction before it responds
             with Client([endpoint], timeout_s=PATIENCE_S) as node_client, pytest.raises(Compacted) as compacted:
@@ -89,6 +89,7 @@ def test_blocking_client_supports_transactions_history_and_leases(steady_cluster
         assert lease in client.leases()
         assert client.keep_alive([lease, 10**9]) == ({lease: 30.0}, [10**9])
         assert client.revoke(lease) == 1
+
         with pytest.raises(LeaseNotFound):
             client.revoke(lease)
         with pytest.raises(LeaseNotFound):
@@ -105,8 +106,10 @@ def test_blocking_client_supports_locks_and_elections(kv_cluster: ClusterFactory
             waiting = client.lock("l", ttl_seconds=30)
             with pytest.raises(TimeoutError):
                 waiting.acquire(wait_s=0.1)
-            guard, token = lock.guard, lock.token
+            guard = lock.guard
+            token = lock.token
         assert not client.txn([guard], [Put(b"guarded", b"late")]).succeeded
+
         with client.elect("e", b"one") as election:
             assert client.elect("e").leader() == Leader(b"one", election.key, election.token)
             election.proclaim(b"uno")
@@ -115,12 +118,14 @@ def test_blocking_client_supports_locks_and_elections(kv_cluster: ClusterFactory
             assert election.token > token
         assert next(observed) is None
         assert client.leases() == []
+
         lease = client.lease(ttl_seconds=TTL_S)
         lease.begin()
         client.revoke(lease.id)
         assert lease.wait_lost(PATIENCE_S)
         with pytest.raises(LeaseLost):
             lease.__exit__(None, None, None)
+
         # A watch that waits is ended from another thread.
         watch = client.watch(prefix=b"")
         with watch, ThreadPoolExecutor(1) as pool:
@@ -134,18 +139,19 @@ async def test_a_watch_a_lease_and_a_lock_outlive_leaders(kv_cluster: ClusterFac
     cluster = kv_cluster(3)
     async with AsyncClient(cluster.topology.endpoints, timeout_s=PATIENCE_S, balance="round_robin") as client:
         seen: list[WatchEvent] = []
+        watching = asyncio.Event()
 
-        async def follow(watch: AsyncClient) -> None:
-            async with watch.watch(prefix=b"w/") as events:
+        async def follow(watcher: AsyncClient) -> None:
+            async with watcher.watch(prefix=b"w/") as events:
                 watching.set()
                 async for event in events:
                     seen.append(event)
                     if event.key == b"w/end":
                         return
 
-        watching = asyncio.Event()
         following = asyncio.create_task(follow(client))
         await watching.wait()
+
         revisions = []
         async with client.lease(ttl_seconds=TTL_S) as lease, client.lock("busy", ttl_seconds=TTL_S) as lock:
             outlived = asyncio.create_task(asyncio.sleep(TTL_S))
@@ -160,6 +166,7 @@ async def test_a_watch_a_lease_and_a_lock_outlive_leaders(kv_cluster: ClusterFac
                 assert not lock.lost
                 assert (await client.txn([lock.guard], [Put(b"count", b"%d" % iteration)])).succeeded
                 assert await client.get_value(b"leased") == b"v"
+
         assert await client.get_value(b"leased") is None
         revisions.append((await client.put(b"w/end", b"")).revision)
         await asyncio.wait_for(following, PATIENCE_S)
@@ -173,6 +180,7 @@ async def test_keepalive_stream_survives_leader_failures(steady_cluster: Cluster
     async with AsyncClient([node.http], timeout_s=PATIENCE_S) as client:
         lease = await client.grant(4)
         await client.put(b"leased", b"v", lease=lease)
+
         host, port = node.http.removeprefix("http://").split(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(
@@ -195,6 +203,7 @@ async def test_keepalive_stream_survives_leader_failures(steady_cluster: Cluster
             killing = killing or asyncio.create_task(kill_and_outlast_the_ttl())
             await asyncio.sleep(0.2)  # as a client paces itself
         await killing
+
         assert await client.get_value(b"leased") == b"v"
         writer.close()
 
@@ -210,6 +219,7 @@ async def test_unread_watch_continues_from_the_history(steady_cluster: ClusterFa
             revisions = [(await client.put(b"w/%d" % (n % 9), value)).revision for n in range(100)]
             ids = (int(line[4:]) for line in raw if line.startswith(b"id: "))
             seen = await asyncio.to_thread(lambda: {*takewhile(lambda revision: revision < revisions[-1], ids)})
+
         assert seen >= set(revisions[:-1])
         received = [(await asyncio.wait_for(anext(watch), PATIENCE_S)).revision for _ in revisions]
         assert received == revisions
@@ -234,17 +244,19 @@ async def test_lock_is_granted_in_order_and_skips_dead_waiters(kv_cluster: Clust
         waiting = []
         for number in range(5):
             # Watch from a known revision: the waiter may join the queue before the watch is open.
-            before = (await client.range(prefix=b"queue/", limit=1)).revision
+            revision = (await client.range(prefix=b"queue/", limit=1)).revision
             waiting.append(asyncio.create_task(contend(number)))
-            async with client.watch(prefix=b"queue/", start=before + 1) as watch:
+            async with client.watch(prefix=b"queue/", start=revision + 1) as watch:
                 await asyncio.wait_for(anext(watch), PATIENCE_S)
         assert not order
+
         # Simulate a crash of the holder by stopping its keepalives.
         assert dead._lease._keeping is not None
         dead._lease._keeping.cancel()
         await kill_leader(cluster)
         await asyncio.wait_for(asyncio.gather(*waiting), PATIENCE_S)
         await dying.close()
+
     assert order == [0, 1, 2, 3, 4]
     assert tokens == sorted(tokens)
     assert tokens[0] > dead.token
@@ -256,8 +268,10 @@ async def test_client_reports_its_lease_lost_in_time_without_a_majority(kv_clust
     async with AsyncClient(cluster.topology.endpoints, timeout_s=PATIENCE_S) as client:
         lock = client.lock("l", ttl_seconds=4)
         await lock.acquire()
+
         for name in ("n1", "n2"):
             cluster.kill(name)
+
         assert await lock.wait_lost(10)
         with pytest.raises(LeaseLost):
             lock.check()

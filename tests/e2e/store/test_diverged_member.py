@@ -61,6 +61,7 @@ async def test_diverged_leader_refuses_every_protocol_also_after_a_restart(stead
     cluster = steady_cluster(3, env=env, program=mutant_server.PROGRAM, tls=True, redis=True, etcd=True)
     access = await asyncio.to_thread(sealed.grant_access, cluster)
     healthy, diverged, _ = cluster.topology.nodes
+
     async with access.client([healthy.http], timeout_s=PATIENCE_S) as client:
         await client.transfer_leader(diverged.name)
         for number in range(200):

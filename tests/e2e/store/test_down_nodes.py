@@ -19,14 +19,17 @@ def test_refusal_names_the_down_nodes(
     monkeypatch.setenv("KV_ENDPOINTS", ",".join(cluster.endpoints))
     cluster.kill("n2")
     cluster.kill("n3")
+
     assert run(["put", "k", "v", "--timeout", "3"]) in (Exit.REFUSED, Exit.UNKNOWN)
     stderr = capfd.readouterr().err
     assert "no leader: 2 of 3 nodes are down: n2, n3 (as n1 sees it)" in stderr
     assert "start 1 of them again: 2 of 3 voters must be running" in stderr
+
     assert run(["doctor"]) == Exit.REFUSED
     output = capfd.readouterr().out
     assert "PROBLEM: n1 cannot reach n2" in output
     assert "1 of 3 voters are reachable, 2 are needed" in output
+
     assert run(["put", "k", "v", "--level", "one"]) == Exit.OK
     capfd.readouterr()
     assert run(["doctor"]) == Exit.REFUSED
@@ -58,6 +61,7 @@ def test_the_doctor_sees_every_node_from_one_endpoint(
     output = wait_for(report_with_round_trips)
     assert "advice: 2 voters survive no failures" in output
     assert "advice: one more failure, and writes are refused" in output
+
     lines = {line.split()[1]: line for line in output.splitlines() if line.startswith(("ok", "warn", "skipped"))}
     assert lines["certificates"].startswith("ok")
     assert all(name in lines[check] for name in ("n1", "n2") for check in ("disk", "clocks", "files", "certificates"))

@@ -75,13 +75,16 @@ def test_documented_commands_work(endpoints: str, webhook_url: str, tmp_path: Pa
     output = run("sh", "-ec", shells[0])
     assert "type=order.created" in output
     assert "state=new" in output
+
     (program,) = (block.text for block in blocks(PAGE) if block.language == "python")
     run(sys.executable, "-c", program)
     assert run("kv", "get", "--prefix", "invoices/").count("invoices/") == 2
+
     for shell in shells[1:]:
         run("sh", "-ec", shell)
     run("kv", "events", "publish", "orders", "{}", "--type", "order.paid")
     wait_for(lambda: WebhookReceiver.received)
     assert WebhookReceiver.received == [("order.paid", b"{}")]
+
     rows: list[dict[str, Any]] = json.loads(run("kv", "schedule", "list", "-o", "json"))
     assert [row["name"] for row in rows] == ["backup", "tick"]

@@ -1,6 +1,4 @@
-"""Writes at level ONE apply exactly once, despite lost batches, a restored data directory, or a repeated idempotency
-key.
-"""
+"""Writes at level ONE apply once, despite lost batches, a restored data directory, or a repeated idempotency key."""
 
 import asyncio
 import random
@@ -23,9 +21,7 @@ PATIENCE_S = 30.0
 
 
 class LostBatchScenario:
-    """Clients write at one follower, while its batches to the leader, or the leader's replies, are delayed and then
-    dropped.
-    """
+    """Clients write at one follower. Its batches to the leader, or the replies, are delayed and then dropped."""
 
     WRITERS = 6
     KEYS_PER_WRITER = 5
@@ -68,12 +64,14 @@ class LostBatchScenario:
             while another or leader == self._follower.name:
                 with suppress(KvError, LocalError):
                     await client.transfer_leader(next(name for name in names if name != leader))
-                another, leader = False, await wait_for_leader(client, self._cluster.topology.names)
+                another = False
+                leader = await wait_for_leader(client, self._cluster.topology.names)
         return leader
 
     async def _drop_in_flight(self, leader: str) -> bool:
         """Stall the link to the leader, then reset it. Returns whether writes were waiting behind the dropped data."""
-        topology, direction = self._cluster.topology, self._rng.choice(("there", "back", "both"))
+        topology = self._cluster.topology
+        direction = self._rng.choice(("there", "back", "both"))
         groups = f"{leader}|{self._follower.name}" if direction == "back" else f"{self._follower.name}|{leader}"
         await asyncio.to_thread(partition, topology, groups, one_way=direction != "both")
         stalled = await self._handoff_is_stalled()
@@ -100,9 +98,11 @@ async def test_lost_batch_or_reply_is_retried_and_applied_once(kv_cluster: Clust
     cluster = kv_cluster(3, proxy=True)
     leader = cluster.wait_leader()
     follower = next(name for name in cluster.topology.names if name != leader)
-    scenario = LostBatchScenario(cluster, follower, times)
+    scenario = LostBatchScenario(cluster, follower, seed=times)
+
     await scenario.run(times)
     await wait_converged(cluster)
+
     assert await scenario.ledger.findings(cluster) == []
     assert 2 * scenario.lost >= times
     assert sum(1 for _ in scenario.ledger.level_one_writes()) > times
@@ -127,32 +127,36 @@ async def wait_for_handoff(cluster: Cluster, key: bytes) -> None:
 async def test_restored_data_directory_duplicates_nothing_and_accepts_new_writes(
     steady_cluster: ClusterFactory, times: int
 ) -> None:
-    """The restored node starts a new epoch of hints, whose random number may be above or below that of the epoch it has
-    forgotten.
-    """
-    cluster, ledger = steady_cluster(3), HintLedger()
+    """The restored node starts a new epoch of hints. Its random number may be above or below the forgotten one's."""
+    cluster = steady_cluster(3)
+    ledger = HintLedger()
     name = next(each for each in cluster.topology.names if each != cluster.leader())
     directory = cluster.topology.data_dir(name)
     copy = directory.with_name("copy")
+
     for number in range(times):
-        await write_at_one(cluster, name, ledger, f"before {number}", 5)
+        await write_at_one(cluster, name, ledger, f"before {number}", count=5)
         await wait_for_handoff(cluster, b"shared")
         await asyncio.to_thread(cluster.kill, name)
         shutil.copytree(directory, copy)
         await asyncio.to_thread(cluster.restart, name)
-        await write_at_one(cluster, name, ledger, f"after {number}", 5)
+
+        await write_at_one(cluster, name, ledger, f"after {number}", count=5)
         await wait_for_handoff(cluster, b"shared")
         await asyncio.to_thread(cluster.kill, name)
         shutil.rmtree(directory)
         copy.rename(directory)
+
         await asyncio.to_thread(cluster.start, name)
         # Write immediately, before the node learns what it did after the copy was made.
-        await write_at_one(cluster, name, ledger, f"restored {number}", 5)
+        await write_at_one(cluster, name, ledger, f"restored {number}", count=5)
         await asyncio.to_thread(cluster.wait_ready, [name], PATIENCE_S)
-        await write_at_one(cluster, name, ledger, f"caught up {number}", 5)
+        await write_at_one(cluster, name, ledger, f"caught up {number}", count=5)
+
         # Settle now: a restored node maps old receipts to its new epoch only until it exits.
         async with AsyncClient(cluster.topology.endpoints) as client:
             assert await ledger.settle(client, PATIENCE_S) == []
+
     await wait_converged(cluster)
     assert await ledger.findings(cluster) == []
 
@@ -172,6 +176,7 @@ async def test_one_idempotency_key_given_to_two_nodes_has_one_effect(steady_clus
             await one.put(b"differs", b"1", level="one", idempotency_key="differs"),
             await two.put(b"differs", b"2", level="one", idempotency_key="differs"),
         ]
+
         # The node that accepted the write recognizes a repetition and a conflict at once.
         again = await one.put(b"same", b"v", level="one", idempotency_key="same")
         assert again.receipt == same[0].receipt
@@ -196,7 +201,7 @@ async def test_one_idempotency_key_given_to_two_nodes_has_one_effect(steady_clus
         winner = 0 if receipts[0].state == "committed" else 1
         record = await three.get(b"differs")
         assert record is not None
-        assert (record.value, record.version) == (b"12"[winner : winner + 1], 1)
+        assert (record.value, record.version) == ((b"1", b"2")[winner], 1)
 
         # At QUORUM the key means the same: the first answer, or a conflict.
         repeated = await three.put(b"same", b"v", idempotency_key="same")

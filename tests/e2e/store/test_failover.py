@@ -18,7 +18,9 @@ CLIENT_GAP_S_MAX = GAP_S_MAX + 2 * limits.WRITE_ATTEMPT_S_MAX
 def test_bench_failover_reports_gaps_and_leaves_every_node_running(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(3)
     directory = str(cluster.topology.directory)
+
     done = kv("bench", "failover", "--dir", directory, "--kills", "1", "--pauses", "1", "-o", "json")
+
     assert done.returncode == 0, done.stderr
     report = json.loads(done.stdout)
     assert (report["nodes"], report["writers"]) == (3, 6)

@@ -61,16 +61,9 @@ def test_openapi_generator_for_python(tools, endpoint):
 
 
 def test_openapi_generator_for_typescript(tools, endpoint):
-    run(
-        tools / "bin/openapi-generator-cli",
-        "generate",
-        "-i",
-        "openapi.json",
-        "-g",
-        "typescript-fetch",
-        "-o",
-        "generated",
-    )
+    generator = tools / "bin/openapi-generator-cli"
+    run(generator, "generate", "-i", "openapi.json", "-g", "typescript-fetch", "-o", "generated")
+
     shutil.copy(PROGRAMS / "use_typescript_fetch.ts", "main.ts")
     run(tools / TSC, "--strict", "--target", "es2022", "--module", "commonjs", "main.ts")
     run("node", "main.js", endpoint)

@@ -48,6 +48,7 @@ class LastNodeScenario:
         """Kill the node `kills` times. All nodes are running again afterwards."""
         for name in self._others:
             await asyncio.to_thread(self._cluster.kill, name)
+
         async with AsyncExitStack() as stack:
             endpoint = self._cluster.topology.node(self._last).http
             clients = [
@@ -77,18 +78,18 @@ class LastNodeScenario:
             await self._acknowledged.wait()
 
     async def _kill_while_the_others_come_back(self) -> None:
-        """Write newer values through the other nodes while this one is down with pending hints; then kill it during its
-        handoff.
-        """
+        """Write newer values through the others while this node is down with hints. Then kill it during its handoff."""
         for name in self._others:
             await asyncio.to_thread(self._cluster.start, name)
         await asyncio.to_thread(self._cluster.wait_ready, self._others, PATIENCE_S)
         await self._write_newer()
+
         await asyncio.to_thread(self._cluster.start, self._last)
         await self._wait_for_202()
         await asyncio.sleep(self._rng.uniform(0, 0.3))
         await self._kill_after_a_202()
         self.kills_during_handoff += 1
+
         for name in self._others:
             await asyncio.to_thread(self._cluster.kill, name)
 
@@ -102,11 +103,13 @@ class LastNodeScenario:
                     await self.ledger.write(client, key, b"newer " + key + b" %d" % self.kills, "quorum")
 
     async def _write(self, number: int, client: AsyncClient) -> None:
-        rng, written = random.Random(f"{number}/{self._last}"), 0
+        rng = random.Random(f"{number}/{self._last}")
+        written = 0
         keys = [b"handoff/%d/%d" % (number, index) for index in range(self.KEYS_PER_WRITER)]
         self._locks |= {key: asyncio.Lock() for key in keys}
         while not self._stop:
-            key, written = rng.choice(keys), written + 1
+            key = rng.choice(keys)
+            written += 1
             async with self._locks[key]:
                 value = None if rng.random() < self.DELETE_SHARE else b"%d/%d" % (number, written)
                 await self.ledger.write(client, key, value)
@@ -119,9 +122,11 @@ async def test_killing_the_last_node_after_202_loses_and_duplicates_nothing(
     kv_cluster: ClusterFactory, kills: int
 ) -> None:
     cluster = kv_cluster(3, env=NODE_ENV)
-    scenario = LastNodeScenario(cluster, kills)
+    scenario = LastNodeScenario(cluster, seed=kills)
+
     await scenario.run(kills)
     await wait_converged(cluster)
+
     assert await scenario.ledger.findings(cluster) == []
     assert sum(1 for _ in scenario.ledger.level_one_writes()) >= 2 * scenario.kills
     assert scenario.kills_during_handoff > 0
@@ -129,7 +134,8 @@ async def test_killing_the_last_node_after_202_loses_and_duplicates_nothing(
 
 # For each key: the writes in order, at ONE on the isolated node and at QUORUM on the majority; and how many of those at
 # ONE are superseded. Timestamps decide, so the later write wins.
-ONE, QUORUM = "one", "quorum"
+ONE = "one"
+QUORUM = "quorum"
 CONFLICTING_WRITES = {
     b"older": ([(ONE, b"late"), (QUORUM, b"other")], 1),
     b"deleted": ([(ONE, b"late"), (QUORUM, None)], 1),  # it is not resurrected
@@ -144,18 +150,22 @@ CONFLICTING_WRITES = {
 @pytest.mark.parametrize("times", [2, 30])
 async def test_later_write_wins_after_a_partition(steady_cluster: ClusterFactory, times: int) -> None:
     cluster = steady_cluster(3, proxy=True)
-    topology, rng = cluster.topology, random.Random(times)
+    topology = cluster.topology
+    rng = random.Random(times)
+
     for number in range(times):
         leader = cluster.wait_leader()
         isolated = leader if number % 2 else rng.choice([name for name in topology.names if name != leader])
         others = [name for name in topology.names if name != isolated]
         ledger = HintLedger()
+
         async with (
             AsyncClient([topology.node(isolated).http], timeout_s=PATIENCE_S) as minority,
             AsyncClient([topology.node(name).http for name in others], timeout_s=PATIENCE_S) as majority,
         ):
             for kind in CONFLICTING_WRITES:
                 await ledger.write(majority, kind + b"/%d" % number, b"before", "all")
+
             await asyncio.to_thread(partition, topology, f"{isolated}|{','.join(others)}", reset=rng.random() < 0.5)
             await wait_for_leader(majority, others)
             for turn in range(3):
@@ -166,6 +176,7 @@ async def test_later_write_wins_after_a_partition(steady_cluster: ClusterFactory
                         await ledger.write(client, kind + b"/%d" % number, value, level)
                 # All nodes share this machine's clock, so a short pause orders the timestamps.
                 await asyncio.sleep(0.005)
+
             await asyncio.to_thread(heal, topology)
             assert await ledger.settle(majority) == []
         await wait_converged(cluster)  # the findings come from reads at ONE on every node

@@ -32,6 +32,7 @@ def haproxy_arguments(directory, port, nodes):
     for number, node in enumerate(nodes, 1):
         config = config.replace(f"10.0.0.{number}:8480", node)
     assert "10.0.0." not in config
+
     # Each response says how many nodes HAProxy takes for ready.
     config = config.replace(
         "frontend http\n", "frontend http\n    http-after-response set-header Ready %[nbsrv(ready)]\n"
@@ -119,6 +120,7 @@ def failing_nodes():
 def test_write_is_not_repeated_after_its_node_has_failed(proxy, failing_nodes, connect_through):
     nodes, events = failing_nodes
     connection = connect_through(proxy, nodes)
+
     connection.request("DELETE", "/v1/kv/k")
     with connection.getresponse() as response:
         assert (response.status, events.qsize()) == (502, 1)
@@ -130,6 +132,7 @@ def test_close_of_a_client_reaches_its_node(proxy, failing_nodes, connect_throug
     connection = connect_through(proxy, nodes)
     connection.request("PUT", "/v1/kv/k")
     assert events.get(timeout=PATIENCE_S) == "received"
+
     connection.close()
     assert events.get(timeout=PATIENCE_S) == "closed"
 
@@ -146,6 +149,7 @@ def test_haproxy_takes_writes_past_a_node_that_is_down(steady_cluster, connect_t
             return response.status
 
     assert [put() for _ in nodes] == [200, 200, 200]
+
     cluster.stop(nodes[0].name)
     assert [put() for _ in nodes] == [200, 200, 200]
 
@@ -162,9 +166,10 @@ def test_haproxy_takes_writes_at_level_one_without_a_majority(steady_cluster, co
             return response
 
     assert request("PUT", f"/v1/kv/k?level=all&timeout_ms={PATIENCE_S * 1000}").status == 200
+
     cluster.kill(nodes[0].name)
     cluster.kill(nodes[1].name)
-    wait_until_ready(connection, 0)
+    wait_until_ready(connection, count=0)
 
     wait_for(lambda: request("PUT", "/v1/kv/k?level=one").status == 202)
 
@@ -237,6 +242,7 @@ def wait_until_ready(connection, count):
 
 def test_haproxy_spreads_connections_and_keeps_each_at_its_node(numbered_nodes):
     servers, connection = numbered_nodes
+
     reached = set()
     for _ in servers:
         ports = {response_header(connection, "Port") for _ in range(6)}
@@ -265,7 +271,7 @@ def test_main_commands(proxy, steady_cluster, connect_through, tmp_path, monkeyp
     cluster = steady_cluster(3)
     connection = connect_through(proxy, [node.http.removeprefix("http://") for node in cluster.topology.nodes])
     if proxy == "haproxy":
-        wait_until_ready(connection, 3)
+        wait_until_ready(connection, count=3)
     endpoint = f"http://{HOST}:{connection.port}"
     kv = Kv([endpoint], monkeypatch, capfdbinary)
 

@@ -38,13 +38,16 @@ POSSIBLE_VALUES = {"committed": {b"after"}, "not_applied": {b"before"}, "unknown
 async def test_level_all_write_is_not_acknowledged_while_a_voter_is_paused(
     kv_cluster: ClusterFactory, times: int
 ) -> None:
-    cluster, rng = kv_cluster(3, proxy=True), random.Random(times)
+    cluster = kv_cluster(3, proxy=True)
+    rng = random.Random(times)
     topology = cluster.topology
+
     for number in range(times):
         key = b"paused/%d" % number
         async with AsyncClient(topology.endpoints, timeout_s=PATIENCE_S) as client:
             leader = await wait_for_leader(client, topology.names)
             await put_everywhere(client, key, b"before")
+
         followers = [name for name in topology.names if name != leader]
         paused = leader if rng.random() < PAUSE_LEADER_SHARE else rng.choice(followers)
         port = topology.node(rng.choice([name for name in topology.names if name != paused])).http_port
@@ -55,11 +58,13 @@ async def test_level_all_write_is_not_acknowledged_while_a_voter_is_paused(
             status, body = await put_at_all(port, key)
             assert status != 200
         assert status == 200 or body["outcome"] != "committed" or paused in body["missing"], body
+
         await asyncio.to_thread(cluster.resume, paused)
         if status == 200:
             assert await value_at(cluster, paused, key, "one") == b"after"
         await asyncio.to_thread(heal, topology)
         await asyncio.to_thread(cluster.wait_ready, topology.names, PATIENCE_S)
+
         values = {await value_at(cluster, name, key, "quorum") for name in topology.names}
         assert len(values) == 1, (body, values)
         assert values <= POSSIBLE_VALUES[body["outcome"]], (body, values)
@@ -93,12 +98,14 @@ async def test_altered_replica_raises_an_alarm_and_is_never_served(steady_cluste
     cluster = steady_cluster(3, program=PROGRAM)
     leader = cluster.leader()
     follower = next(name for name in cluster.topology.names if name != leader)
+
     async with AsyncClient(cluster.topology.endpoints) as client:
         await client.put(b"good", b"value", level="all")
         for bad, altered in ((b"bad", follower), (b"worse", leader)):
             assert altered is not None
             await client.put(bad, b"value", level="all")
             await asyncio.to_thread(send_command, cluster, altered, alter=bad.decode())
+
             for node in cluster.topology.nodes:
                 async with AsyncClient([node.http]) as node_client:
                     assert await node_client.get_value(b"good", level="all") == b"value"
@@ -108,12 +115,14 @@ async def test_altered_replica_raises_an_alarm_and_is_never_served(steady_cluste
                     assert altered in raised.value.detail
                     # A read at level ONE does not compare replicas, so it may return either value.
                     assert (await node_client.get_value(bad, level="one")) in (b"value", b"walue")
+
             for node in cluster.topology.nodes:
                 async with AsyncClient([node.http]) as node_client:
                     alarms = (await node_client.cluster()).alarms
                 assert {alarm["code"] for alarm in alarms} == {"divergence"}, node
                 assert any(bad.decode() in alarm["detail"] for alarm in alarms)
                 assert (probe.metric(node, 'kv_alarms{code="divergence"}') or 0) >= 1
+
             # Overwriting the key repairs the replica, but the alarm stays for an operator to see.
             await client.put(bad, b"value again", level="all")
             assert await client.get_value(bad, level="all") == b"value again"

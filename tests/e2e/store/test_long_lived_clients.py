@@ -66,7 +66,7 @@ class Phases:
 
     def add(self, started):
         self._apps |= {library: Application(run_round) for library, run_round in started.items()}
-        self.work("at the start", 0)
+        self.work("at the start", seconds=0)
 
     def work(self, name, seconds):
         self._run(name, lambda app: app.work(seconds))
@@ -90,6 +90,7 @@ def test_libraries_outlast_tokens_sessions_and_a_failover(protocol, steady_clust
         deployment.kv("auth", "enable")
         phases = Phases(threads)
         phases.add(PROTOCOLS[protocol].start(deployment, request))
+
         phases.work("while busy", SESSION_S + TOKEN_S)
         time.sleep(SESSION_S + TOKEN_S)
         phases.work("after being idle", TOKEN_S)
@@ -102,6 +103,7 @@ def test_libraries_outlast_changes_of_auth_and_partitions(steady_cluster, tmp_pa
         phases = Phases(threads)
         for protocol in PROTOCOLS.values():
             phases.add(protocol.start_reconnecting(deployment, request))
+
         phases.survive("while auth is enabled", lambda: deployment.kv("auth", "enable"))
         # Only now: etcdctl 3.4 never sends a token if auth was disabled at its start, also to etcd.
         phases.add(etcd_apps.start_reconnecting_etcdctl(deployment))

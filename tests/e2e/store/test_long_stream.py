@@ -29,23 +29,27 @@ async def test_a_million_keys_are_streamed_in_constant_memory(kv_cluster: Cluste
     process = cluster.process(node.name)
     assert process is not None
     pid = process.pid
+
     async with AsyncClient([node.http], timeout_s=PATIENCE_S) as client:
         for first in range(0, KEYS, BATCH_SIZE):
             results = await client.batch([Put(b"%08d" % n, b"x" * 100) for n in range(first, first + BATCH_SIZE)])
             assert all(isinstance(each, WriteResult) for each in results)
+
         host, port = node.http.removeprefix("http://").split(":")
         reader, writer = await asyncio.open_connection(host, int(port), limit=1 << 20)
         Path(f"/proc/{pid}/clear_refs").write_text("5")  # reset the peak
-        before = peak_kib(pid)
+        before_kib = peak_kib(pid)
         writer.write(
             b"GET /v1/kv?prefix=0&timeout_ms=600000 HTTP/1.1\r\nHost: x\r\nAccept: application/x-ndjson\r\n\r\n"
         )
         await reader.readuntil(b"\r\n\r\n")
-        writing = asyncio.create_task(
-            _overwrite_last_keys(client)
-        )  # the revision is fixed now, so these writes must not appear
+        # The revision is fixed now, so these writes must not appear.
+        writing = asyncio.create_task(_overwrite_last_keys(client))
+
         expected = b'{"key":"%08d","value":"' + b"x" * 100 + b'"}'
-        count, size, rest = 0, 0, b""
+        count = 0
+        size = 0
+        rest = b""
         while length := int(await asyncio.wait_for(reader.readline(), PATIENCE_S), 16):
             *lines, rest = (rest + (await reader.readexactly(length + 2))[:-2]).split(b"\n")
             size += length
@@ -54,9 +58,10 @@ async def test_a_million_keys_are_streamed_in_constant_memory(kv_cluster: Cluste
                 count += 1
         await reader.readline()
         writing.cancel()
-        growth_kib = peak_kib(pid) - before
+        growth_kib = peak_kib(pid) - before_kib
         writer.close()
-    print(f"{count:,} keys, {size:,} bytes, the node's peak rose by {growth_kib:,} KiB from {before:,} KiB")
+
+    print(f"{count:,} keys, {size:,} bytes, the node's peak rose by {growth_kib:,} KiB from {before_kib:,} KiB")
     assert (count, rest) == (KEYS, b"")
     assert growth_kib < GROWTH_KIB_MAX < size >> 10
 

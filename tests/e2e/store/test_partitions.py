@@ -79,23 +79,27 @@ async def test_isolated_leader_is_replaced_and_refuses_requests_until_healed(
     old = cluster.wait_leader()
     others = ",".join(name for name in cluster.topology.names if name != old)
     ledger = Ledger()
+
     async with (
         load(cluster.topology.endpoints, ledger, seed=3, keys_per_writer=20),
         AsyncClient(endpoints_without(cluster, old), timeout_s=PATIENCE_S) as majority,
     ):
         faults.partition(cluster.topology, f"{old}|{others}", reset=fault == "reset")
         # Before it notices the partition, a write has an unknown outcome or is refused.
-        status, code, seconds = await put_once(cluster.topology.node(old).http, 1_000)
+        status, code, seconds = await put_once(cluster.topology.node(old).http, timeout_ms=1_000)
         assert (status, code) in ((504, "timeout"), (503, "no_quorum"), (503, "no_leader"))
         assert seconds < REFUSAL_S_MAX
+
         new, _ = await next_leader(endpoints_without(cluster, old), old)
         assert new != old
         assert (await majority.put(b"other-side", b"1")).outcome == "committed"
+
         await eventually(lambda: "no quorum" in (probe.readiness_error(cluster.topology.node(old), ()) or ""))
         # From now on it refuses without waiting for the request's timeout.
-        status, code, seconds = await put_once(cluster.topology.node(old).http, 20_000)
+        status, code, seconds = await put_once(cluster.topology.node(old).http, timeout_ms=20_000)
         assert (status, code) == (503, "no_quorum")
         assert seconds < REFUSAL_S_MAX
+
         faults.heal(cluster.topology)
         assert await read_after_healing(cluster.topology.node(old).http, b"other-side") == b"1"
         await eventually(lambda: ledger.acknowledged > 50)
@@ -106,6 +110,7 @@ async def test_isolated_leader_is_replaced_and_refuses_requests_until_healed(
 async def test_one_way_partitions_converge_on_one_leader(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3, proxy=True)
     ledger = Ledger()
+
     async with load(cluster.topology.endpoints, ledger, seed=4, keys_per_writer=20):
         # A leader that receives messages but cannot send any must be replaced.
         mute = cluster.leader()
@@ -117,6 +122,7 @@ async def test_one_way_partitions_converge_on_one_leader(steady_cluster: Cluster
             assert (await majority.put(b"mute", b"1")).outcome == "committed"
         faults.heal(cluster.topology)
         await wait_for_common_leader(cluster)
+
         # A follower that can send but not receive must not depose the leader (pre-vote).
         leader = cluster.leader()
         assert leader is not None
@@ -124,10 +130,12 @@ async def test_one_way_partitions_converge_on_one_leader(steady_cluster: Cluster
         term = await term_at(cluster, leader)
         others = ",".join(name for name in cluster.topology.names if name != deaf)
         ignored = ignored_vote_requests(cluster, leader, deaf)
+
         faults.partition(cluster.topology, f"{others}|{deaf}", one_way=True)
         await eventually(lambda: ignored_vote_requests(cluster, leader, deaf) > ignored)
         assert [await term_at(cluster, name) for name in cluster.topology.names] == [term] * 3
         assert cluster.leader() == leader
+
         faults.heal(cluster.topology)
         await eventually(lambda: ledger.acknowledged > 50)
     await assert_converged_and_intact(cluster, ledger)
@@ -168,6 +176,7 @@ def test_partition_commands_control_their_background_process(tmp_path: Path) -> 
         links = [{"from": "n1", "to": "n2", "state": "stalled", "delay_ms": 0}]
         assert json.loads(cut.stdout) == {"dir": str(directory), "links": links}, cut.stderr
         assert "n1    n2  stalled  0" in kv("cluster", "status", "--dir", str(directory)).stdout
+
         healed = kv("cluster", "heal", "--dir", str(directory), "-o", "json")
         assert json.loads(healed.stdout)["links"] == []
 

@@ -36,18 +36,26 @@ RESPONSE_S_MAX = 15.0
 @pytest.mark.long
 @pytest.mark.parametrize("times", [2, 200])
 async def test_resumed_leader_serves_no_stale_read(kv_cluster: ClusterFactory, times: int) -> None:
-    cluster, ledger, rng = kv_cluster(3, proxy=True), Ledger(), random.Random(times)
-    responses, replaced = Counter[bytes | int | None](), 0
-    async with load(cluster.topology.endpoints, ledger, times, writers=6, keys_per_writer=20):
+    cluster = kv_cluster(3, proxy=True)
+    ledger = Ledger()
+    rng = random.Random(times)
+    responses = Counter[bytes | int | None]()
+    replaced = 0
+
+    async with load(cluster.topology.endpoints, ledger, seed=times, writers=6, keys_per_writer=20):
         for number in range(times):
             await asyncio.sleep(rng.uniform(0, 0.3))
-            new, replies, deposed = await read_from_resumed_leader(cluster, number, "quorum", isolated=number % 2 == 0)
-            assert {value for value in replies if isinstance(value, bytes)} <= {new}
+            new_value, replies, deposed = await read_from_resumed_leader(
+                cluster, number, "quorum", isolated=number % 2 == 0
+            )
+            assert {value for value in replies if isinstance(value, bytes)} <= {new_value}
             responses += Counter(replies)
             replaced += deposed
+
         # Control: the same procedure does find stale reads at level ONE, where they are allowed.
-        new, replies, _ = await read_from_resumed_leader(cluster, times, "one", isolated=True)
+        new_value, replies, _ = await read_from_resumed_leader(cluster, times, "one", isolated=True)
         assert b"old %d" % times in replies
+
     await wait_converged(cluster)
     assert ledger.findings == []
     assert replaced >= int(0.9 * times)  # a resumed node may win the next election
@@ -62,12 +70,15 @@ async def read_from_resumed_leader(
     Returns the new value, the result of each read (a value, an error status, or None without a response), and whether
     another node leads now.
     """
-    topology, new = cluster.topology, b"new %d" % number
+    topology = cluster.topology
+    new_value = b"new %d" % number
     async with AsyncClient(topology.endpoints) as client:
         await put_everywhere(client, KEY.encode(), b"old %d" % number)  # whichever node leads next has it
         paused = await wait_for_leader(client, topology.names)
     others = [name for name in topology.names if name != paused]
-    port, request = topology.node(paused).http_port, f"/v1/kv/{KEY}?level={level}"
+    port = topology.node(paused).http_port
+    request = f"/v1/kv/{KEY}?level={level}"
+
     async with AsyncClient([topology.node(name).http for name in others]) as client:
         # Half of the connections were accepted before the pause; the others wait in the kernel's backlog.
         reads = [await Connection.open(port) for _ in range(READ_COUNT // 2)]
@@ -76,12 +87,13 @@ async def read_from_resumed_leader(
             if isolated:
                 await asyncio.to_thread(partition, topology, f"{','.join(others)}|{paused}", one_way=True)
             await wait_for_leader(client, others)
-            await put_until_acknowledged(client, new)
+            await put_until_acknowledged(client, new_value)
             reads += [await Connection.open(port) for _ in range(READ_COUNT // 2)]
             for read in reads:
                 read.send("GET", request)
         finally:
             await asyncio.to_thread(cluster.resume, paused)
+
         responses = [asyncio.create_task(read_response(read)) for read in reads]
         for _ in range(READ_COUNT):
             read = await Connection.open(port)
@@ -91,7 +103,7 @@ async def read_from_resumed_leader(
         if isolated:
             await asyncio.sleep(ISOLATION_S)
             await asyncio.to_thread(heal, topology)
-        return new, await asyncio.gather(*responses), await wait_for_leader(client, topology.names) != paused
+        return new_value, await asyncio.gather(*responses), await wait_for_leader(client, topology.names) != paused
 
 
 async def read_response(read: Connection) -> bytes | int | None:

@@ -39,7 +39,9 @@ async def test_follower_quorum_reads_share_read_index_rounds_and_append_nothing(
     async with AsyncClient(cluster.topology.endpoints, sessions=False) as client:
         await client.put(b"key", b"value", level="all")
     before = metric(cluster, leader, "kv_raft_last_index"), metric(cluster, leader, "kv_raft_term")
-    await read_concurrently(cluster, follower, 64)
+
+    await read_concurrently(cluster, follower, count=64)
+
     assert (metric(cluster, leader, "kv_raft_last_index"), metric(cluster, leader, "kv_raft_term")) == before
     reads = metric(cluster, follower, "kv_read_index_forwarded_total")
     questions = metric(cluster, follower, "kv_read_index_questions_total")

@@ -25,6 +25,7 @@ async def write(client: AsyncClient, count: int) -> dict[int, int]:
             assert isinstance(each, WriteResult), each
             assert each.revision is not None
             expected[each.revision] = expected.get(each.revision, 0) + 1
+
         several = await client.txn(then=[PutStep(key, b"%d" % written) for key in keys[-3:]])
         expected[several.revision] = 3
         written += BATCH_SIZE
@@ -79,8 +80,10 @@ async def check_watch(cluster: Cluster, writes: int, cuts: int, kills: int) -> N
             done.set()
             assert await cutting == cuts
             await killing
+
             await writer.put(b"w/end", b"")
             await asyncio.wait_for(following, PATIENCE_S)
+
     assert sum(expected.values()) == writes
     revisions = [event.revision for event in seen]
     assert revisions == sorted(revision for revision, count in expected.items() for _ in range(count))

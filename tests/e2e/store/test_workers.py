@@ -63,6 +63,7 @@ def test_replacement_worker_has_all_data_and_users(kv_cluster: ClusterFactory) -
     with Client(cluster.endpoints, timeout_s=60) as client:
         client.put("before", "1")
         client.enable_auth("long enough")
+
     for start, signum in enumerate((signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP), 1):
         with Client(cluster.endpoints, user="root", password="long enough", timeout_s=60) as root:
             token = root.get_token("root", "long enough")[0]
@@ -70,6 +71,7 @@ def test_replacement_worker_has_all_data_and_users(kv_cluster: ClusterFactory) -
         processes.send(old, signum)
         wait_for_worker(cluster, start + 1)
         assert processes.state(old) == "dead"
+
         with closing(connection_to_worker(cluster)) as connection:
             assert get(connection, "/v1/kv/before", token) == (200, b"1")
             assert get(connection, "/v1/kv/before", "wrong")[0] == 401
@@ -99,7 +101,7 @@ def test_deletes_at_a_worker_supersede_only_permitted_pending_writes(kv_cluster:
         starts = len(log_events(cluster, "worker_serving"))
         for name in ("n1", "n2"):
             cluster.start(name)
-        cluster.wait_ready(["n1", "n2"], 120)
+        cluster.wait_ready(["n1", "n2"], timeout_s=120)
         wait_for_worker(cluster, starts + 1)
 
         with closing(connection_to_worker(cluster)) as connection:
@@ -119,26 +121,31 @@ def test_deletes_at_a_worker_supersede_only_permitted_pending_writes(kv_cluster:
             assert database.flushdb()
 
         cluster.start("n3")
-        cluster.wait_ready(cluster.topology.names, 120)
+        cluster.wait_ready(cluster.topology.names, timeout_s=120)
         assert [key for key, _ in holder.scan("")] == kept
 
 
 @pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGTERM])
 def test_workers_end_with_their_main_process(kv_cluster: ClusterFactory, signum: signal.Signals) -> None:
     cluster = kv_cluster(1, env={"KV_WORKERS": "2"}, timeout_s=120)
-    workers, main = [wait_for_worker(cluster, 1), wait_for_worker(cluster, 2)], cluster.process("n1")
+    workers = [wait_for_worker(cluster, start=1), wait_for_worker(cluster, start=2)]
+    main = cluster.process("n1")
+
     processes.send(main, signum)
-    assert all(processes.wait_dead(each, 60) for each in (main, *workers))
+
+    assert all(processes.wait_dead(each, timeout_s=60) for each in (main, *workers))
     assert len(log_events(cluster, "worker_stopped")) == (2 if signum == signal.SIGTERM else 0)
 
 
 def test_poll_of_an_empty_queue_can_be_retried_when_the_main_process_is_killed(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(1, env={"KV_WORKERS": "2"}, redis=True, timeout_s=120)
-    wait_for_worker(cluster, 2)
+    wait_for_worker(cluster, start=2)
     host, _, port = cluster.topology.node("n1").redis.rpartition(":")
+
     with socket.create_connection((host, int(port)), timeout=60) as connection, connection.makefile("rb") as replies:
         connection.sendall(b"RPOP jobs\r\nLLEN jobs\r\n" * 2_000)
         assert replies.readline() == b"$-1\r\n"
+
         processes.send(cluster.process("n1"), signal.SIGKILL)
         with suppress(ConnectionResetError):
             for line in replies:
@@ -149,16 +156,20 @@ def test_worker_serves_tls_and_reloads_certificates_on_sighup(kv_cluster: Cluste
     cluster = kv_cluster(1, env={"KV_WORKERS": "1"}, tls=True, timeout_s=120)
     node = cluster.topology.node("n1")
     wait_for_worker(cluster)
+
     for _ in range(4):
         with closing(http.client.HTTPSConnection("127.0.0.1", node.http_port)) as client, pytest.raises(ssl.SSLError):
             client.request("GET", "/livez")  # this client does not trust the CA
-    wait_for(lambda: probe.metric(node, 'kv_worker_connections{worker="1"}') == 1, 120)  # that of the scrape
+    wait_for(lambda: probe.metric(node, 'kv_worker_connections{worker="1"}') == 1, within_s=120)  # that of the scrape
+
     processes.send(cluster.process("n1"), signal.SIGHUP)
     wait_for(lambda: len(log_events(cluster, "certificates_looked_at")) == 2, within_s=120)
 
 
 def test_every_guarantee_holds_while_workers_are_killed_paused_and_cut_off(tmp_path: Path) -> None:
     plan = read_scenario("workers", {"rate_hz": 100, "seconds": 20})
+
     result = run(plan, tmp_path / "out", log=print, faults_min=len(plan.faults))
+
     assert (result.verdict, result.document["problem"], result.document["vacuous"]) == ("passed", None, [])
     assert {fault["fault"] for fault in result.document["faults"]} == set(plan.faults)

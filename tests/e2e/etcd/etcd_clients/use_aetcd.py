@@ -16,6 +16,7 @@ async def main(host: str, port: str) -> None:
         assert await client.get(b"aetcd/none") is None
         found = await client.get_prefix(b"aetcd/", sort_order="descend", sort_target="key")
         assert [each.key for each in found] == [b"aetcd/2", b"aetcd/1", b"aetcd/0"]
+
         assert await client.replace(b"aetcd/1", b"-1", b"new")
         assert not await client.replace(b"aetcd/1", b"-1", b"newer")
         succeeded, responses = await client.transaction(
@@ -25,6 +26,7 @@ async def main(host: str, port: str) -> None:
         )
         assert succeeded
         assert responses[0][0][0] == b"0"
+
         seen = []
         async for event in watch:
             seen.append((event.kind, event.kv.key))
@@ -41,9 +43,11 @@ async def main(host: str, port: str) -> None:
         await lease.revoke()
         assert await client.get(b"aetcd/lease") is None
 
-        first, second = client.lock(b"aetcd lock", ttl=30), client.lock(b"aetcd lock", ttl=30)
+        first = client.lock(b"aetcd lock", ttl=30)
+        second = client.lock(b"aetcd lock", ttl=30)
         assert await first.acquire()
         assert not await second.acquire(timeout=0)
+
         acquiring = asyncio.create_task(second.acquire())
         await asyncio.sleep(0.1)
         await first.release()

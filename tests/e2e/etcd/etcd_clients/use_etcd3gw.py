@@ -26,7 +26,8 @@ assert lease.keys() == [b"gw/lease"]
 assert lease.revoke()
 assert client.get("gw/lease") == []
 
-first, second = client.lock("gw", ttl=30), client.lock("gw", ttl=30)
+first = client.lock("gw", ttl=30)
+second = client.lock("gw", ttl=30)
 assert first.acquire()
 assert first.is_acquired()
 assert not second.acquire()

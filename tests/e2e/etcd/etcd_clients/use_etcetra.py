@@ -20,6 +20,7 @@ async def main(host: str, port: str) -> None:
             failure.get("etcetra/b")
 
         assert (await client.txn_compare([CompareKey("etcetra/a").value == "1"], change))[1]
+
         lease = await client.grant_lease(30)
         await client.put("etcetra/lease", "", lease=lease)
         await client.revoke_lease(lease)
