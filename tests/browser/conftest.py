@@ -58,8 +58,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     run = directory / "reports" / "kill-7"
     run.mkdir(parents=True)
     report.write(write_run(run, "stale"))
+
     started = bring_up(
-        directory / "cluster", 3, redis=True, env={**STEADY, "KV_UI_REPORTS_DIR": str(directory / "reports")}
+        directory / "cluster", nodes=3, redis=True, env={**STEADY, "KV_UI_REPORTS_DIR": str(directory / "reports")}
     )
     yield started
     for name in started.topology.processes:

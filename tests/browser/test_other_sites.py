@@ -58,14 +58,17 @@ def test_other_sites_cannot_read_or_write(browser: Any, cluster: Cluster, kv: Cl
     node = cluster.endpoints[0]
     page = browser.new_page()
     page.goto(foreign_site)
+
     with page.expect_response(f"{node}/v1/txn") as sent:
         assert page.evaluate(CROSS_SITE_SCRIPT, node) == 2
     assert sent.value.status == 403
     assert kv.get(b"evil") is None
+
     # Submitting a form navigates to the node's error, which names the remedy.
     page.evaluate("(node) => { document.forms[0].action = `${node}/v1/sessions`; document.forms[0].submit(); }", node)
     page.wait_for_url(f"{node}/v1/sessions")
     assert f"--allowed-origins {foreign_site}" in page.locator("body").inner_text()
+
     # A link to the node's own page works.
     page.goto(foreign_site)
     page.evaluate("(node) => { document.querySelector('a').href = `${node}/ui`; }", node)
@@ -79,6 +82,7 @@ def test_dns_rebinding_gives_no_access(browser: Any, cluster: Cluster, kv: Clien
     page = browser.new_page()
     page.goto(cluster.endpoints[0].replace("127.0.0.1", "evil.example") + "/ui")
     page.get_by_role("alert").filter(has_text="--allowed-hosts evil.example").wait_for()
+
     script = "(options) => fetch('/v1/kv/secret', options).then((response) => response.status)"
     for options in ({}, {"headers": {"Accept-Language": ""}}, {"method": "PUT", "body": "2"}, {"method": "DELETE"}):
         assert page.evaluate(script, options) == 403

@@ -34,10 +34,12 @@ def test_the_overview_shows_members_and_charts_and_keeps_raft_in_the_details(pag
         "QUORUM available Needs 2 of 3 nodes. 1 more may fail.",
         "ALL available Needs 3 of 3 nodes. No more may fail.",
     ]
+
     tab.get_by_text("0 services").wait_for(state="attached")
     assert tab.get_by_role("region", name="Services").count() == 0
     for chart in ("Requests", "Latency"):
         tab.get_by_role("figure", name=chart, exact=True).locator("canvas").wait_for()
+
     assert tab.get_by_text("Commit index", exact=True).is_hidden()
     tab.get_by_text("Member details").click()
     tab.get_by_text("Commit index", exact=True).wait_for()
@@ -47,8 +49,10 @@ def test_the_overview_shows_members_and_charts_and_keeps_raft_in_the_details(pag
 @pytest.mark.long
 def test_the_overview_shows_a_hold_of_the_feature_level(page: MonitoredPage, kv: Client) -> None:
     cluster = kv.cluster_document()
-    cluster["members"][1]["feature_level_max"] = level = cluster["feature_level"]
+    level = cluster["feature_level"]
+    cluster["members"][1]["feature_level_max"] = level
     page.page.route("**/v1/cluster", lambda route: route.fulfill(json=cluster))
+
     tab = page.go()
     tab.get_by_text("The feature level is held").wait_for()
     tab.get_by_text("Member details").click()
@@ -57,11 +61,16 @@ def test_the_overview_shows_a_hold_of_the_feature_level(page: MonitoredPage, kv:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("fault", [{"ready": False, "not_ready": "no leader is known"}, {"writable": False}])
+@pytest.mark.parametrize(
+    "fault",
+    [{"ready": False, "not_ready": "no leader is known"}, {"writable": False}],
+    ids=["not ready", "not writable"],
+)
 def test_a_member_that_cannot_serve_shows_its_pending_writes(page: MonitoredPage, kv: Client, fault: dict) -> None:
     cluster = kv.cluster_document() | {"leader": None}
     cluster["members"][0] |= {"reachable": True, "intents_pending": 2, **fault}
     page.page.route("**/v1/cluster", lambda route: route.fulfill(json=cluster))
+
     card = page.go().get_by_role("list", name="Members").get_by_role("listitem").first
     assert "2 writes pending" in card.inner_text()
 
@@ -93,6 +102,7 @@ def fleet_rows(kv: Client) -> Iterator[None]:
 def test_services_and_schedules_share_one_table_with_failures_first(page: MonitoredPage, kv: Client) -> None:
     tab = page.go()
     tab.get_by_role("region", name="Services").get_by_text("3 failing").wait_for()
+
     page.go("services")
     assert [row[:6] for row in table_cells(tab, "Services")] == [
         ["backup", "failed\ndisk full", EMPTY_CELL, "0 3 * * *\nschedule, UTC", EMPTY_CELL, "web-1"],
@@ -100,9 +110,11 @@ def test_services_and_schedules_share_one_table_with_failures_first(page: Monito
         ["mail", "crashing\nmail-1 on web-1: exit status 1", "0 of 1", "#1 mail==1.4\nby ci", "3", "web-1"],
         ["api", "healthy", "1 of 1\n(1-1) cpu 0.91 of 0.8", "#7 api==1.4\nby ci", "1", "web-1"],
     ]
+
     tab.get_by_role("link", name="api", exact=True).click()
     assert [row[:6] for row in table_cells(tab, "Instances")] == [["api-1", "healthy", "web-1", "[::1]:1", "7", "1"]]
     assert [row[:4] for row in table_cells(tab, "Releases")] == [["#7", "api==1.4", "success", "ci"]]
+
     kv.delete(f"{rows.HOSTS_PREFIX}web-1", level="all")
     page.go("services").get_by_text("No agent runs schedules.").wait_for()
     assert [row[1].splitlines()[0] for row in table_cells(tab, "Services")] == [
@@ -116,10 +128,20 @@ def test_services_and_schedules_share_one_table_with_failures_first(page: Monito
 @pytest.mark.usefixtures("fleet_rows")
 @pytest.mark.long
 def test_canary_shows_its_traffic_share_and_remaining_observation_time(page: MonitoredPage, kv: Client) -> None:
-    traffic = Traffic(8, 0.1, phase=Phase.WATCHING, since_ms=1_000, watch_ms=300_000, silent_since_ms=121_000)
-    rollout = Rollout(7, (Deployment(8, "api==1.5", DeploymentStatus.IN_PROGRESS, 0, 0),), traffic=traffic)
-    kv.put(f"{releases.SERVICES}api", msgspec.json.encode(Service(8, 3, held=1, held_range=(1, 4))), level="all")
+    traffic = Traffic(
+        candidate=8, share=0.1, phase=Phase.WATCHING, since_ms=1_000, watch_ms=300_000, silent_since_ms=121_000
+    )
+    deployment = Deployment(
+        release=8, version="api==1.5", status=DeploymentStatus.IN_PROGRESS, created_at_ms=0, updated_at_ms=0
+    )
+    rollout = Rollout(good=7, deployments=(deployment,), traffic=traffic)
+    kv.put(
+        f"{releases.SERVICES}api",
+        msgspec.json.encode(Service(release=8, replicas=3, held=1, held_range=(1, 4))),
+        level="all",
+    )
     kv.put(f"{releases.ROLLOUTS}api", msgspec.json.encode(rollout), level="all")
+
     tab = page.go("services")
     tab.get_by_text("canary", exact=True).wait_for()
     assert table_cells(tab, "Services")[-1][1:3] == [
@@ -134,15 +156,20 @@ def test_locks_are_listed_with_holder_and_waiters(page: MonitoredPage, kv: Clien
     first = kv.put(f"jobs/nightly/{leases[1]:016x}", "web-2", lease=leases[1])  # as the Python client names it
     kv.put(f"jobs/nightly/{leases[0]:x}", "web-1", lease=leases[0])  # as etcd's clients do
     kv.put("sessions/abc", "no lock", lease=leases[2])
+
     with kv.lock("real", 600, value=b"this test"):
         kv.put("jobs/applied", "everywhere", level="all")
         listed = table_cells(page.go("locks"), "Locks and leaders")
         page.go().get_by_role("region", name="Locks and leaders").get_by_text("2 held").wait_for()
+
     assert [[name, holder, waiting] for name, holder, _, waiting, _, _ in listed] == [
         ["jobs/nightly", "web-2", "1"],
         ["real", "this test", "0"],
     ]
-    assert (listed[0][2].endswith(" ago"), listed[0][4]) == (True, str(first.revision))
+    _, _, held_since, _, token, _ = listed[0]
+    assert held_since.endswith(" ago")
+    assert token == str(first.revision)
+
     for lease in leases:
         kv.revoke(lease)
 
@@ -160,6 +187,7 @@ def test_every_view_can_be_reached_without_scrolling_sideways(page: MonitoredPag
     tab = page.go("receipts")
     links = tab.get_by_role("navigation").get_by_role("link")
     links.filter(has_text="Services").wait_for()
+
     for width in (1440, 1024, 390):
         tab.set_viewport_size({"width": width, "height": 800})
         tab.get_by_text("More", exact=True).click()

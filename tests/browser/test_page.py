@@ -20,6 +20,7 @@ def test_the_tree_stays_open_while_keys_are_saved_added_and_deleted(page: Monito
         kv.put(name, "1")
     tab = page.go("keys?prefix=open%2f")
     pick(tab, "mail/", "shop/", "color")
+    deadline = time.monotonic() + 120
 
     def wait_for_tree(*names: str) -> None:
         script = "names => [...document.querySelectorAll('.tree .name')].map(each => each.textContent).join() == names"
@@ -27,17 +28,18 @@ def test_the_tree_stays_open_while_keys_are_saved_added_and_deleted(page: Monito
             assert time.monotonic() < deadline, tab.get_by_role("treeitem").all_inner_texts()
             tab.wait_for_timeout(20)
 
-    deadline = time.monotonic() + 120
     button(tab, "Edit").click()
     tab.get_by_label("Value", exact=True).fill("2")
     button(tab, "Save").click()
     button(tab, "Edit").wait_for()
     wait_for_tree("mail/", "host", "shop/", "color", "size")
+
     button(tab, "New key").click()
     tab.get_by_label("Key", exact=True).fill("open/shop/logo")
     button(tab, "Put").click()
     wait_for_tree("mail/", "host", "shop/", "color", "logo", "size")
     tab.get_by_text("4 keys", exact=True).wait_for()
+
     pick(tab, "host")
     tab.get_by_role("heading", name="open/mail/host").wait_for()
     button(tab, "Delete").click()
@@ -50,12 +52,14 @@ def test_saving_invalid_json_needs_confirmation(page: MonitoredPage, kv: Client)
     kv.put("limits", '{"burst": 5}')
     tab = page.go("keys?key=limits")
     dialog = tab.get_by_role("dialog", name="Save invalid JSON?")
+
     button(tab, "Edit").click()
     tab.get_by_label("Value", exact=True).fill('{"burst": 5,}')
     button(tab, "Save").click()
     button(dialog, "Cancel").click()
     tab.locator("dialog").wait_for(state="detached")
     assert kv.get_value("limits") == b'{"burst": 5}'
+
     button(tab, "Save").click()
     button(dialog, "Save anyway").click()
     tab.get_by_text("Committed", exact=True).wait_for()
@@ -70,17 +74,20 @@ def test_a_key_is_put_seen_in_the_tree_edited_and_deleted(page: MonitoredPage, k
     button(tab, "Put").click()
     tab.get_by_text("Put shop/teas/assam: revision").wait_for()
     assert kv.get_value(b"shop/teas/assam") == b'{"price": 12345678901234567890}'
+
     # All digits are kept: the page has not parsed the value as a JavaScript number.
     assert '"price": 12345678901234567890' in tab.get_by_label("Value", exact=True).inner_text()
     selected = tab.get_by_role("treeitem", selected=True)
     assert selected.inner_text() == "assam"
     button(tab, "Hex").click()
     assert tab.get_by_label("Value", exact=True).inner_text().startswith("00000000  7b 22 70")
+
     button(tab, "Edit").click()
     tab.get_by_label("Value", exact=True).fill('"sold out"')
     button(tab, "Save").click()
     tab.get_by_text("Committed", exact=True).wait_for()
     assert kv.get_value(b"shop/teas/assam") == b'"sold out"'
+
     button(tab, "Delete").click()
     tab.get_by_role("dialog").get_by_role("button", name="Delete", exact=True).click()
     tab.get_by_text("The key does not exist").wait_for()
@@ -93,9 +100,11 @@ def test_concurrent_edit_fails_and_changes_nothing(page: MonitoredPage, kv: Clie
     kv.put(b"raced", b"1")
     tab = page.go("keys?key=raced")
     button(tab, "Edit").click()
+
     kv.put(b"raced", b"2")
     tab.get_by_label("Value", exact=True).fill("3")
     button(tab, "Save").click()
+
     alert = tab.get_by_role("alert").filter(has_text="412")
     alert.wait_for()
     assert "Nothing was changed." in alert.inner_text()
@@ -110,9 +119,11 @@ def test_a_write_at_level_one_is_pending_and_its_receipt_is_followed(page: Monit
     tab.get_by_label("Value", exact=True).fill("at once")
     tab.get_by_label("Level", exact=True).select_option("one")
     assert tab.get_by_label("Condition", exact=True).is_disabled()
+
     button(tab, "Put").click()
     receipt = tab.locator(".notice a").inner_text()
     tab.locator(".notice a").click()
+
     tab.get_by_text(f"{receipt}: committed").or_(tab.get_by_text(f"{receipt}: pending")).wait_for()
     receipts = tab.get_by_role("table", name="Writes at level one").locator("tbody tr")
     receipts.filter(has_text="committed").wait_for()
@@ -124,16 +135,19 @@ def test_a_write_at_level_one_is_pending_and_its_receipt_is_followed(page: Monit
 def test_key_link_opens_its_folder_and_search_matches_substrings(page: MonitoredPage, kv: Client) -> None:
     for name in (b"links/deep/down/Target", b"links/deep/other", b"links/target-2"):
         kv.put(name, b"x")
+
     tab = page.go("keys?key=links%2Fdeep%2Fdown%2FTarget")
     selected = tab.get_by_role("treeitem", selected=True)
     selected.wait_for()
     assert selected.inner_text() == "Target"
     assert tab.get_by_role("treeitem", name="other").count() == 1
+
     tab.get_by_label("Prefix", exact=True).fill("links/")
     tab.get_by_label("Contains", exact=True).fill("target")
     button(tab, "Show").click()
     tab.get_by_text("2 of 3 keys").wait_for()
     assert tab.get_by_role("treeitem").all_inner_texts() == ["deep/down/Target", "target-2"]
+
     tab.get_by_label("Contains", exact=True).fill("nowhere")
     button(tab, "Show").click()
     tab.get_by_text("No key contains nowhere and begins with links/.").wait_for()
@@ -141,8 +155,9 @@ def test_key_link_opens_its_folder_and_search_matches_substrings(page: Monitored
 
 @pytest.mark.long
 def test_databases_and_colons_are_folders_and_a_collection_shows_its_elements(page: MonitoredPage, kv: Client) -> None:
-    kv.restore([KeyPart(b"__db7__::1:session%d" % number, "string", [b"x"], 7_200_000) for number in range(40)])
+    kv.restore([KeyPart(b"__db7__::1:session%d" % number, "string", [b"x"], ttl_ms=7_200_000) for number in range(40)])
     kv.restore([KeyPart(b"__db7__:user:ada", "hash", [(b"f%d" % number, b"<b>\xff") for number in range(150)])])
+
     tab = page.go("keys?prefix=__db7")
     tab.get_by_role("treeitem", name="Redis database 7 41").click()
     tab.get_by_role("treeitem", name=":1: 40").wait_for()
@@ -151,10 +166,12 @@ def test_databases_and_colons_are_folders_and_a_collection_shows_its_elements(pa
     tab.get_by_text("100 of 150 are shown.").wait_for()
     button(tab, "Show more").click()
     assert tab.get_by_role("row", name="f149").inner_text().split() == ["f149", "<b>\\xff"]
+
     button(tab, "Delete").click()
     tab.get_by_role("dialog").get_by_role("button", name="Delete").click()
     tab.get_by_text("Committed", exact=True).wait_for()
     assert kv.count_keys("__db7__:") == (40, 0, 0)
+
     tab.get_by_role("treeitem", name=":1: 40").click()
     tab.get_by_role("treeitem", name="session0").click()
     tab.get_by_text("in 1 h 5").wait_for()
@@ -165,6 +182,7 @@ def test_databases_and_colons_are_folders_and_a_collection_shows_its_elements(pa
 def test_usage_view_links_a_database_to_its_largest_key(page: MonitoredPage, kv: Client) -> None:
     kv.put(b"usage", b"x")
     kv.restore([KeyPart(b"__db8__:jobs:mail", "list", [bytes(1 << 20)]), KeyPart(b"__db8__:tags", "set", [b"x"])])
+
     tab = page.go("usage")
     tab.get_by_role("region", name="Databases").get_by_role("link", name="8", exact=True).click()
     tab.get_by_text("2 keys with the prefix __db8__:, 1 MiB").wait_for()
@@ -181,15 +199,18 @@ def test_binary_values_are_shown_and_edited_as_hex(page: MonitoredPage, kv: Clie
     tab = page.go("keys?prefix=raw%2f")
     pick(tab, r"\xff\x00")
     assert button(tab, "Text").is_disabled()
+
     button(tab, "Edit").click()
     assert tab.get_by_label("Format", exact=True).input_value() == "hex"
     tab.get_by_label("Value", exact=True).fill("00 ff 0")
     button(tab, "Save").click()
     tab.get_by_text("The value is not hexadecimal").wait_for()
+
     tab.get_by_label("Value", exact=True).fill("00 ff 0a")
     button(tab, "Save").click()
     tab.get_by_text("Committed", exact=True).wait_for()
     assert kv.get_value(b"raw/\xff\x00") == b"\x00\xff\n"
+
     # A text field would lose the difference between the two line ends.
     pick(tab, "lines")
     tab.get_by_role("heading", name="raw/lines").wait_for()
@@ -203,11 +224,13 @@ def test_text_is_edited_with_its_own_line_ends(page: MonitoredPage, kv: Client) 
     tab = page.go("keys?key=windows")
     button(tab, "Edit").click()
     assert tab.get_by_label("Format", exact=True).input_value() == "text"
+
     tab.get_by_label("Value", exact=True).fill("a\nb\nc\n")
     for form in ("hex", "text"):
         tab.get_by_label("Format", exact=True).select_option(form)
     button(tab, "Save").click()
     tab.get_by_text("Committed", exact=True).wait_for()
+
     assert kv.get_value("windows") == b"a\r\nb\r\nc\r\n"
 
 
@@ -242,13 +265,16 @@ def test_html_in_keys_and_values_is_escaped_in_every_view(page: MonitoredPage, k
     lease = kv.grant(600)
     kv.put(HTML_KEY, value, lease=lease)
     kv.put(HTML_KEY, value + b"\xe2\x80\xae", lease=lease)
+
     tab = page.go("keys?prefix=%3c")
     pick(tab, HTML_KEY.decode())
     assert tab.get_by_label("Value", exact=True).inner_text().startswith(value.decode())
+
     button(tab, "History").click()
     button(tab, "Edit from this value").or_(tab.get_by_role("button", name="View revision").first).click()
     button(tab, "Edit from this value").wait_for()
     page.go(f"leases?id={lease}").get_by_role("link", name=HTML_KEY.decode()).wait_for()
+
     page.go("watch?prefix=%3c")
     tab.get_by_text("Watching the prefix").wait_for()
     kv.put(HTML_KEY, value)
@@ -263,11 +289,13 @@ def test_history_lists_every_change_and_restores_a_value(page: MonitoredPage, kv
         kv.put(b"colour", value)
     kv.delete(b"colour")
     kv.put(b"colour", b"blue")
+
     tab = page.go("keys?key=colour")
     button(tab, "History").click()
     rows = tab.get_by_role("table", name="History of the key").locator("tbody tr")
     rows.nth(3).wait_for()
     assert [rows.nth(at).locator(".tag").inner_text() for at in range(4)] == ["put", "delete", "put", "put"]
+
     rows.nth(3).get_by_role("button").click()
     button(tab, "Edit from this value").click()
     button(tab, "Save").click()
@@ -281,17 +309,21 @@ def test_a_watch_shows_changes_as_they_happen(page: MonitoredPage, kv: Client) -
     tab.get_by_text("Watching all keys.").wait_for()
     kv.put(b"live/0", b"seen without a click")
     tab.get_by_role("log").get_by_text("seen without a click").wait_for()
+
     tab.get_by_label("Key or prefix", exact=True).fill("live/")
     button(tab, "Watch").click()
     tab.get_by_text("Watching the prefix 'live/'.", exact=True).wait_for()
+
     kv.put(b"live/1", b"first")
     kv.put(b"other", b"not watched")
     kv.delete(b"live/1")
+
     rows = tab.get_by_role("log").locator(".event")
     rows.nth(1).wait_for()
     assert [rows.nth(at).locator(".tag").inner_text() for at in range(2)] == ["delete", "put"]
     assert rows.nth(1).locator(".preview").inner_text() == "first"
     tab.get_by_text("Watching the prefix 'live/'. 2 changes.").wait_for()
+
     button(tab, "Stop").click()
     tab.get_by_text("Stopped.").wait_for()
 
@@ -302,10 +334,12 @@ def test_streams_are_shown_with_their_group_backlogs(page: MonitoredPage, kv: Cl
     for number in range(3):
         kv.publish("orders/new", {"n": str(number)})
     kv.consume("orders/new", "billing", "c", limit=1)
+
     tab = page.go("streams")
     listed = tab.get_by_role("table", name="Streams").locator("tbody tr").filter(has_text="orders/new")
     listed.wait_for()
     assert listed.locator("td").all_inner_texts()[:5] == ["orders/new", "2", "1", "1", "3"]
+
     page.go().get_by_role("region", name="Events").get_by_role("listitem").get_by_text("2 waiting").wait_for()
     tab.get_by_role("link", name="orders/new").click()
     groups = tab.get_by_role("table", name="Groups").locator("tbody tr")
@@ -313,6 +347,7 @@ def test_streams_are_shown_with_their_group_backlogs(page: MonitoredPage, kv: Cl
     assert groups.locator("td").all_inner_texts() == ["billing", "2", "1", "0", "1"]
     newest = tab.get_by_role("table", name="Newest events").locator("tbody tr")
     assert newest.nth(0).locator("td").last.inner_text() == "n=2"
+
     kv.delete_stream("orders/new")
     tab.get_by_role("link", name="All streams").click()
     tab.get_by_text("No streams.").wait_for()
@@ -324,6 +359,7 @@ def test_a_lease_is_granted_kept_alive_and_revoked(page: MonitoredPage, kv: Clie
     tab.get_by_label("TTL in seconds", exact=True).fill("120")
     button(tab, "Grant a lease").click()
     tab.get_by_text("Granted lease").wait_for()
+
     lease = max(kv.leases())
     kv.put(b"leased", b"1", lease=lease)
     page.go("keys")
@@ -331,10 +367,12 @@ def test_a_lease_is_granted_kept_alive_and_revoked(page: MonitoredPage, kv: Clie
     tab.get_by_role("listitem").filter(has_text=f"Lease {lease}").get_by_text("2 min, leased").wait_for()
     button(tab, f"Lease {lease}").click()
     tab.get_by_role("link", name="leased").wait_for()
+
     replaced = button(tab, "Revoke").element_handle()
     button(tab, "Keep alive").click()
     tab.get_by_text(f"Lease {lease} renewed for 2 min").wait_for()
     replaced.wait_for_element_state("hidden")  # the panel is drawn again, which would swallow a click
+
     button(tab, "Revoke").click()
     tab.get_by_role("dialog").get_by_text("1 key will be deleted").wait_for()
     tab.get_by_role("dialog").get_by_role("button", name="Revoke", exact=True).click()
@@ -349,12 +387,14 @@ def test_calculator_matches_the_library(page: MonitoredPage) -> None:
     tab.get_by_label("Numbers of nodes", exact=True).fill("3,4")
     tab.get_by_label("Down, % of the time", exact=True).fill("10")
     button(tab, "Compute").click()
+
     rows = tab.get_by_role("table", name="Odds").locator("tbody tr")
     tab.get_by_text("94.77 %").wait_for()
     assert f"{availability.raft_survival(3, 0.1):.2%}".replace("%", " %") in rows.nth(0).inner_text()
     assert f"{availability.raft_survival(4, 0.1):.2%}".replace("%", " %") in rows.nth(1).inner_text()
     assert "too high" in rows.nth(1).inner_text()
     rows.nth(0).get_by_text("this cluster").wait_for()
+
     served = tab.locator(".served li")
     tab.get_by_label("n1 fails", exact=True).check()
     served.nth(1).filter(has_text="QUORUM is available").wait_for()
@@ -369,14 +409,17 @@ def test_report_is_shown_in_a_sandbox(page: MonitoredPage) -> None:
     report = tab.frame_locator("iframe")
     report.locator("h1").wait_for()
     report.locator("body").filter(has_text="failed").wait_for()
+
     # The report's script has run, but it can reach neither this page nor the node.
     report.locator(".cursor").nth(2).wait_for(state="attached")
     assert report.locator(".cursor").count() == 3
     frame = next(each for each in tab.frames if each != tab.main_frame)
     assert frame.evaluate("self.origin") == "null"
     assert frame.evaluate("fetch('/v1/kv').then(() => 'answered', () => 'refused')") == "refused"
+
     tab.get_by_role("button", name="All reports").click()
     tab.get_by_text("1 report", exact=True).wait_for()
+    # The browser has logged the refused fetch, which would otherwise fail the test.
     page.problems = [each for each in page.problems if "connect" not in each and "'/v1/kv'" not in each]
 
 
@@ -387,7 +430,8 @@ def test_charts_are_drawn_from_the_metrics(page: MonitoredPage, kv: Client) -> N
     latency = tab.get_by_role("figure", name="Latency")
 
     def drawn() -> bool:
-        rate, times = quorum.inner_text(), latency.inner_text()
+        rate = quorum.inner_text()
+        times = latency.inner_text()
         return "0/s" not in rate.split() and "\N{EN DASH}" not in rate and ("ms" in times or "µs" in times)
 
     deadline = time.monotonic() + 60
@@ -395,6 +439,7 @@ def test_charts_are_drawn_from_the_metrics(page: MonitoredPage, kv: Client) -> N
         assert time.monotonic() < deadline, (quorum.inner_text(), latency.inner_text())
         tab.evaluate("fetch('/v1/kv/charted', {method: 'PUT', body: 'x'})")
         tab.wait_for_timeout(100)
+
     assert tab.locator("canvas").count() == 9
 
 
@@ -409,11 +454,13 @@ def test_charts_include_history_from_before_the_page_was_opened(page: MonitoredP
     page.page.route(
         "**/v1/metrics/recent", lambda route: route.fulfill(json={"samples": minute}, headers={"KV-Node": "n1"})
     )
+
     tab = page.go("activity")
     figure = tab.get_by_role("figure", name="Requests by outcome")
     figure.locator("canvas").wait_for()
     plot = figure.locator(".u-over")
     plot.hover(position={"x": 3 * plot.bounding_box()["width"] / 4, "y": 20})
+
     figure.get_by_text("7/s").wait_for()
     assert sum(url.endswith("/v1/metrics/recent") for url in urls) == 1
 
@@ -453,6 +500,7 @@ def test_everything_is_reached_by_the_keyboard(page: MonitoredPage, kv: Client) 
     kv.put(b"keyboard/deep/key", b"typed")
     tab = page.go("keys?prefix=keyboard")
     tab.get_by_text("keyboard/", exact=True).wait_for()
+
     tab.keyboard.press("Tab")
     assert tab.evaluate("document.activeElement.id") == "skip"
     for _ in range(30):
@@ -465,18 +513,21 @@ def test_everything_is_reached_by_the_keyboard(page: MonitoredPage, kv: Client) 
             tab.get_by_role("treeitem").filter(has=tab.get_by_text(name, exact=True)).wait_for()
     tab.keyboard.press("Enter")
     tab.get_by_role("heading", name="keyboard/deep/key").wait_for()
+
     button(tab, "Edit").wait_for()
     for _ in range(30):
         tab.keyboard.press("Tab")
         if tab.evaluate("document.activeElement.textContent") == "Edit":
             break
     tab.keyboard.press("Enter")
+
     tab.keyboard.type(", by hand")
     tab.keyboard.press("Tab")
     for _ in range(10):
         if tab.evaluate("document.activeElement.textContent") == "Save":
             break
         tab.keyboard.press("Tab")
+
     tab.keyboard.press("Enter")
     tab.get_by_text("Committed", exact=True).wait_for()
     assert kv.get_value(b"keyboard/deep/key") == b"typed, by hand"
@@ -499,6 +550,7 @@ def test_every_view_fits_a_phone_screen(phone: MonitoredPage, kv: Client) -> Non
 def test_axe_finds_no_serious_violation(browser: Any, cluster: Cluster, kv: Client, scheme: str) -> None:
     kv.put(b"axe/key", b'{"a": 1}')
     watched = MonitoredPage(browser, cluster.endpoints[0], scheme=scheme)
+
     violations_by_view = {}
     for view in (*VIEWS, "keys?prefix=axe&key=axe%2fkey", "watch?prefix=axe"):
         tab = watched.go(view)
@@ -513,6 +565,7 @@ def test_axe_finds_no_serious_violation(browser: Any, cluster: Cluster, kv: Clie
             tab.locator("main > :not(h1):visible").first.wait_for()
         if violations := accessibility_violations(tab):
             violations_by_view[view] = violations
+
     assert violations_by_view == {}
     watched.close()
 
@@ -536,6 +589,7 @@ def test_overview_names_a_member_that_cannot_serve(page: MonitoredPage) -> None:
 def test_overview_shows_down_members_and_loss_of_its_own_node(page: MonitoredPage, cluster: Cluster) -> None:
     tab = page.go()
     tab.get_by_text("The cluster can lose 1 node.").wait_for()
+
     leader = cluster.wait_leader()
     follower = next(name for name in ("n2", "n3") if name != leader)
     cluster.kill(follower)
@@ -547,9 +601,11 @@ def test_overview_shows_down_members_and_loss_of_its_own_node(page: MonitoredPag
         "QUORUM available Needs 2 of 3 nodes. No more may fail.",
         "ALL unavailable Needs 3 of 3 nodes. 1 node must return.",
     ]
+
     remove, add = card.locator("code").all_inner_texts()
     assert remove in commands.kv("doctor", "--endpoints", cluster.endpoints[0]).stdout
     assert add.startswith(f"kv member add {follower} 127.0.0.1:")
+
     page.go("odds")
     assert tab.get_by_label(f"{follower} is down", exact=True).is_checked()
     served = tab.locator(".served li")
@@ -559,12 +615,15 @@ def test_overview_shows_down_members_and_loss_of_its_own_node(page: MonitoredPag
     served.nth(1).filter(has_text="QUORUM is unavailable").wait_for()
     page.go()
     tab.get_by_role("status").first.filter(has_text="2 of 3 up").wait_for()
+
     cluster.restart(follower)
     tab.get_by_text("The cluster can lose 1 node.").wait_for()
+
     cluster.kill("n1")
     alert = tab.get_by_role("alert").filter(has_text="This node does not respond.")
     alert.wait_for()
     assert tab.get_by_role("status").first.inner_text() == "No response"
+
     # The last known members stay visible, marked as stale. The verdict is hidden, and the other nodes' pages are
     # linked.
     tab.get_by_text("The members below are shown as n1 last reported them.").wait_for()
@@ -572,6 +631,7 @@ def test_overview_shows_down_members_and_loss_of_its_own_node(page: MonitoredPag
     assert levels_shown(tab) == []
     for name, address, link in zip(("n2", "n3"), cluster.endpoints[1:], alert.get_by_role("link").all(), strict=True):
         assert (link.inner_text(), link.get_attribute("href")) == (f"Page of {name}", f"{address}/ui")
+
     cluster.restart("n1")
     alert.wait_for(state="detached")
     tab.get_by_text("The cluster can lose 1 node.").wait_for()
@@ -582,22 +642,26 @@ def test_page_reports_a_lost_majority_and_reads_at_level_one(page: MonitoredPage
     kv.put(b"alone", b"1", level="all")  # so that the last one alive has applied it
     for name in ("n2", "n3"):
         cluster.kill(name)
+
     tab = page.go()
     tab.get_by_text("Only level one works until a leader is elected.").wait_for()
     assert [text.split()[1] for text in levels_shown(tab)] == ["available", "unavailable", "unavailable"]
+
     page.go("keys")
     tab.get_by_role("alert").filter(has_text="503").wait_for()
     button(tab, "Read at level one").click()
     tab.get_by_text("alone", exact=True).click()
+
     button(tab, "Edit").click()
     tab.get_by_label("Value", exact=True).fill("2")
     button(tab, "Save").click()
     alert = tab.get_by_role("alert").filter(has_text="503")
     alert.wait_for()
     assert "Nothing was changed." in alert.inner_text()
+
     for name in ("n2", "n3"):
         cluster.start(name)
-    cluster.wait_ready(("n1", "n2", "n3"), 60.0)
+    cluster.wait_ready(("n1", "n2", "n3"), timeout_s=60.0)
     button(tab, "Save").click()
     tab.get_by_text("Committed", exact=True).wait_for()
 

@@ -28,20 +28,20 @@ def put_keys(kv: Client, prefix: str, count: int) -> None:
 
 @contextmanager
 def assert_responsive(browser: Any) -> Iterator[None]:
-    """Assert that no main-thread task of the page is long. Uses CPU time, since wall time also depends on other
-    load."""
+    """Assert that no main-thread task of the page is long. It counts CPU time, which other load does not change."""
     browser.start_tracing(categories=["toplevel"])
     yield
+
     events = json.loads(browser.stop_tracing())["traceEvents"]
     threads = {(each["pid"], each["tid"]): each["args"]["name"] for each in events if each["name"] == "thread_name"}
-    tasks = [
+    task_ms = [
         each["tdur"] / 1_000
         for each in events
         if "tdur" in each and threads.get((each["pid"], each["tid"])) == "CrRendererMain"
     ]
-    assert len(tasks) > 100
-    print(f"blocked for {max(tasks):.0f} ms at most")
-    assert max(tasks) < BLOCKED_MS_MAX
+    assert len(task_ms) > 100
+    print(f"blocked for {max(task_ms):.0f} ms at most")
+    assert max(task_ms) < BLOCKED_MS_MAX
 
 
 def test_tree_stays_responsive_with_100_000_keys(browser: Any, page: MonitoredPage, kv: Client) -> None:
@@ -49,6 +49,7 @@ def test_tree_stays_responsive_with_100_000_keys(browser: Any, page: MonitoredPa
     tab = page.go("keys?prefix=many%2f")
     folder = tab.get_by_role("treeitem").filter(has=tab.get_by_text("flat/", exact=True))
     folder.get_by_text(f"{KEYS:,}").wait_for()
+
     with assert_responsive(browser):
         folder.click()
         tab.get_by_text("000000", exact=True).wait_for()
@@ -66,6 +67,7 @@ def test_tree_stays_responsive_with_100_000_keys(browser: Any, page: MonitoredPa
             f"{KEYS - 1:06d}",
         )
         assert tab.get_by_role("treeitem").count() < 100, "only the visible rows are rendered"
+
     # A sibling folder is listed without loading these keys.
     kv.put(b"many/small/one", b"1")
     tab.get_by_role("button", name="Show", exact=True).click()
@@ -75,12 +77,14 @@ def test_tree_stays_responsive_with_100_000_keys(browser: Any, page: MonitoredPa
 def test_watch_stays_responsive_with_10_000_events(browser: Any, page: MonitoredPage, kv: Client) -> None:
     tab = page.go("watch?prefix=burst")
     tab.get_by_text("Watching the prefix").wait_for()
+
     with assert_responsive(browser):
         writing = threading.Thread(target=put_keys, args=(kv, "burst/", EVENTS + BATCH_SIZE))
         writing.start()
         tab.get_by_text(f"{EVENTS + BATCH_SIZE:,} changes, the newest {EVENTS:,} are kept").wait_for(timeout=120_000)
         writing.join()
         assert tab.get_by_role("log").locator(".event").count() < 100
+
     log = tab.get_by_role("log")
     log.evaluate("log => { log.scrollTop = log.scrollHeight }")
     log.get_by_text(f"burst/{BATCH_SIZE:06d}", exact=True).wait_for()
