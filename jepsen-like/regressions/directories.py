@@ -13,7 +13,7 @@ SEGMENT_BYTES = 16 << 10
 
 def open_node(disk: SimDisk) -> DataDirectory:
     """Recover the directory of the single node `a`, as the server does at start-up."""
-    alone = Bootstrap("a", {"a": "a:1"}, "")
+    alone = Bootstrap("a", {"a": "a:1"}, cluster_token="")
     return open_directory(disk, "data", alone, random.Random(1), segment_bytes=SEGMENT_BYTES)
 
 
@@ -21,7 +21,7 @@ def write(node: DataDirectory, last: int, value: bytes = b"v") -> None:
     """Append, commit and sync entries up to index `last`. Each puts a different key."""
     for index in range(node.journal.last_index + 1, last + 1):
         command = commands.encode([commands.put(b"k%d" % index, value)], Stamp(index, 0, "a", 0))
-        node.journal.append(b"\0" + command, index, 1)
+        node.journal.append(b"\0" + command, index, term=1)
         node.journal.set_commit(index)
         node.journal.sync()
 

@@ -13,13 +13,13 @@ Link = tuple[str, str]
 
 def settle(lab: Lab, *, cut: Collection[str] = (), held: Collection[Link] = ()) -> None:
     """Deliver all remaining messages."""
-    going = True
-    while going:
+    delivered = True
+    while delivered:
         for (source, target), wire in lab.wires.items():
             if (source in cut or target in cut) and (source, target) not in held:
                 wire.clear()
         wires = [wire for wire in list(lab.wires) if wire not in held]
-        going = bool(wires) and lab.deliver(*wires)
+        delivered = bool(wires) and lab.deliver(*wires)
 
 
 def advance(lab: Lab, seconds: float, *, cut: Collection[str] = (), held: Collection[Link] = ()) -> None:
@@ -51,7 +51,8 @@ def elect(lab: Lab, name: str, *, cut: Collection[str] = (), held: Collection[Li
 
 def restart(lab: Lab, name: str) -> LabNode:
     """Restart `name` from its disk, discarding the state of its former process."""
-    node = lab.nodes[name] = LabNode(lab, name, lab.nodes[name].disk)
+    node = LabNode(lab, name, lab.nodes[name].disk)
+    lab.nodes[name] = node
     for wire in lab.wires:
         if name in wire:
             lab.wires[wire].clear()

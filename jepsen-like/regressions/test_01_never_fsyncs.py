@@ -41,20 +41,24 @@ def test_kvstore_acknowledges_nothing_before_it_is_synced(monkeypatch: pytest.Mo
     leader = lab.elect()
     follower = followers(lab, leader)[0]
     monkeypatch.setattr(SimFile, "sync", counted)
+
     outcome = leader.propose(b"x")
     assert len(syncs) == 1
+
     lab.deliver((leader.name, follower.name))
     assert len(syncs) == 2
     assert outcome == []
+
     lab.deliver((follower.name, leader.name))
     assert outcome == [b"x"]
+
     after = {name: Journal.open(node.disk.after_crash(LOST), "/journal") for name, node in lab.nodes.items()}
     holders = [name for name, journal in after.items() if b"\0x" in [command for command, _, _ in journal.entries]]
     assert sorted(holders) == sorted([leader.name, follower.name])
 
 
 def request_vote_twice(lab: Lab) -> list[int]:
-    """Request the vote of a for b and, after a power loss, for c in the same term. Return both votes and a's term."""
+    """Ask a to vote for b and, after a power loss, for c in the same term. Return the votes that each has got."""
     votes = []
     for candidate in ("b", "c"):
         request = wire.VoteRequest(term=5, last_index=1, last_term=0, pre=False, transfer=False)
@@ -89,6 +93,7 @@ def test_earlier_published_library_votes_twice_in_a_term(tmp_path: Path, version
     )
     if installed.returncode:
         pytest.skip(f"pysyncobj {version} cannot be had from the registry: {installed.stderr.strip()[-300:]}")
+
     (tmp_path / "data").mkdir()
     found = run_on_published_library("forgets_vote", tmp_path / "data", python=python)
     assert found == {"version": version, "first_vote": 1, "term_after_restart": 0, "second_vote_in_the_same_term": 1}

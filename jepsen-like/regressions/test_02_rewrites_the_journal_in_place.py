@@ -23,7 +23,7 @@ def test_the_published_library_loses_acknowledged_entries(tmp_path: Path) -> Non
     runs = run_on_published_library("killed_while_compacting", tmp_path)["runs"]
     assert not runs[-1]["killed"]
     assert runs[-1]["lost"] == 0
-    # Where all five are lost, the rewriting had hardly begun: that is fact 10 as well. One to four is this one alone.
+    # Losing all five, at the start of the rewrite, is also fact 10. Only this fact explains a loss of one to four.
     assert {run["lost"] for run in runs if run["killed"]} >= {1, 2, 3, 4}
     assert {run["acknowledged"] for run in runs} == {10}
 
@@ -35,9 +35,10 @@ def compact_with_crash(disk: SimDisk, crash_after: int | None) -> bool:
     """
     journal = Journal.open(disk, "/journal", segment_bytes=SEGMENT_BYTES)
     for index in range(2, ENTRY_COUNT + 1):
-        journal.append(b"\0%d" % index + bytes(500), index, 1)
+        journal.append(b"\0%d" % index + bytes(500), index, term=1)
         journal.set_commit(index)
         journal.sync()
+
     if crash_after is not None:
         disk.crash_at = disk.operations + crash_after
     try:
@@ -51,8 +52,9 @@ def compact_with_crash(disk: SimDisk, crash_after: int | None) -> bool:
 
 def test_kvstore_loses_nothing_in_a_crash_at_any_point() -> None:
     whole = SimDisk()
-    assert not compact_with_crash(whole, None)
+    assert not compact_with_crash(whole, crash_after=None)
     assert Journal.open(whole, "/journal", segment_bytes=SEGMENT_BYTES).entries[0].index > 1, "nothing was cut"
+
     crashes = 0
     for crash_after in range(1, 1_000):
         disk = SimDisk()

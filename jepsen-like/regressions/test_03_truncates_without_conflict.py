@@ -29,19 +29,22 @@ def test_kvstore_resends_nothing_after_late_acknowledgements() -> None:
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     follower = followers(lab, leader)[0]
-    links, back = (leader.name, follower.name), (follower.name, leader.name)
+    to_follower = (leader.name, follower.name)
+    to_leader = (follower.name, leader.name)
     for number in range(5):
         leader.propose(b"%d" % number)
-        lab.deliver(links)
+        lab.deliver(to_follower)
     complete = list(follower.journal.entries)
     assert complete == leader.journal.entries
-    lab.deliver(back)
+
+    lab.deliver(to_leader)
     lab.now += 0.06
     leader.run()
-    sent = [message for message in lab.wires[links] if isinstance(message, wire.Append)]
+
+    sent = [message for message in lab.wires[to_follower] if isinstance(message, wire.Append)]
     assert sent
     assert [message.entries for message in sent] == [[]] * len(sent)
-    while lab.deliver(links):
+    while lab.deliver(to_follower):
         assert follower.journal.entries == complete
         assert follower.journal.durable_index == complete[-1][1]
 
@@ -50,15 +53,18 @@ def test_kvstore_truncates_nothing_on_a_duplicate_append() -> None:
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     follower = followers(lab, leader)[0]
-    again = []
+
+    appends = []
     for number in range(5):
         leader.propose(b"%d" % number)
-        again.append(lab.wires[leader.name, follower.name][-1])
+        appends.append(lab.wires[leader.name, follower.name][-1])
         lab.settle()
     lab.advance(0.1)
-    complete, applied = list(follower.journal.entries), follower.member.applied_index
+    complete = list(follower.journal.entries)
+    applied = follower.member.applied_index
     assert applied == complete[-1][1]
-    for message in again:
+
+    for message in appends:
         assert isinstance(message, wire.Append)
         assert message.entries
         lab.wires[leader.name, follower.name].append(message)

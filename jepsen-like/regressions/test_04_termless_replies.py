@@ -30,22 +30,22 @@ def test_kvstore_drops_replies_from_earlier_terms() -> None:
     a = lab.nodes["a"]
     stalled: set[tuple[str, str]] = set()
 
-    def lonely_reign(follower: str, cut: set[str]) -> None:
+    def lead_with_one_follower(follower: str, cut: set[str]) -> None:
         stalled.add((follower, "a"))
         for number in range(8):
             a.propose(b"%s-%d" % (follower.encode(), number))
             settle(lab, cut=cut, held=stalled)
 
-    def replaced_by(leader: str, cut: set[str]) -> None:
+    def elect_replacement(leader: str, cut: set[str]) -> None:
         elect(lab, leader, cut=cut, held=stalled)
         advance(lab, 0.2, held=stalled)
 
     elect(lab, "a")
-    lonely_reign("b", cut={"c", "d", "e"})
-    replaced_by("c", cut={"a", "b"})
+    lead_with_one_follower("b", cut={"c", "d", "e"})
+    elect_replacement("c", cut={"a", "b"})
     elect(lab, "a", held=stalled)
-    lonely_reign("c", cut={"b", "d", "e"})
-    replaced_by("d", cut={"a", "c"})
+    lead_with_one_follower("c", cut={"b", "d", "e"})
+    elect_replacement("d", cut={"a", "c"})
     elect(lab, "a", held=stalled)
     assert {node.journal.entries[-1] for node in lab.nodes.values()} == {a.journal.entries[-1]}
 
@@ -54,12 +54,14 @@ def test_kvstore_drops_replies_from_earlier_terms() -> None:
     for connection in stalled:
         answers = [message for message in lab.wires[connection] if isinstance(message, wire.AppendReply)]
         assert max(answer.index for answer in answers) >= index, "no answer is stale: the test shows nothing"
+
     dropped = a.member.dropped_total
     everybody_else = {"b", "c", "d", "e"}
     while any(lab.wires[connection] for connection in stalled):
         lab.deliver(*stalled)
         for name in everybody_else:
             lab.wires["a", name].clear()
+
     assert a.member.dropped_total > dropped
     assert a.member.leads
     assert a.journal.commit_index < index

@@ -18,8 +18,8 @@ from tests.support.store.lab import Lab
 
 @pytest.fixture(scope="module")
 def published_results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, object]]:
-    answer: dict[str, dict[str, object]] = run_on_published_library("elections", tmp_path_factory.mktemp("elections"))
-    return answer
+    results: dict[str, dict[str, object]] = run_on_published_library("elections", tmp_path_factory.mktemp("elections"))
+    return results
 
 
 @pytest.mark.long
@@ -34,8 +34,10 @@ def test_kvstore_rejoining_node_keeps_the_term_and_the_leader() -> None:
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     term = leader.member.term
+
     lab.advance(3.0, followers(lab, leader)[0].name)
     lab.advance(1.0)
+
     assert lab.leaders() == [leader]
     assert {node.member.term for node in lab.nodes.values()} == {term}
 
@@ -51,11 +53,14 @@ def test_published_library_isolated_leader_serves_stale_reads_for_30_s(
 def test_kvstore_isolated_leader_steps_down_and_confirms_no_read() -> None:
     lab = Lab("a", "b", "c")
     leader = lab.elect()
+
     refused: list[bool] = []
     leader.member.read_index(lambda _index, error: refused.append(error is not None))
     lab.advance(0.35, leader.name)
+
     assert not leader.member.leads
     assert refused == [True]
+
     leader.member.read_index(lambda _index, error: refused.append(error is not None))
     assert refused == [True, True]
 
@@ -87,11 +92,14 @@ def send_votes(lab: Lab, *voters: str, term: int, pre: bool) -> None:
 def test_kvstore_counts_each_vote_once_and_ignores_nonmembers() -> None:
     lab = Lab("a", "b", "c", "d", "e")
     candidate = lab.nodes["a"].member
+
     term = start_campaign(lab, pre=True)
     send_votes(lab, "b", "b", "b", "stranger", "stranger", term=term, pre=True)
     assert candidate.term == term - 1, "the pre-vote is not won by two of five"
+
     send_votes(lab, "c", term=term, pre=True)
     assert start_campaign(lab, pre=False) == candidate.term == term
+
     send_votes(lab, "b", "b", "b", "stranger", "stranger", term=term, pre=False)
     assert not candidate.leads
     send_votes(lab, "c", term=term, pre=False)
@@ -109,13 +117,16 @@ def test_kvstore_leader_steps_down_on_any_higher_term_reply() -> None:
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     follower = followers(lab, leader)[0]
+
     request = wire.VoteRequest(term=9, last_index=1, last_term=0, pre=False, transfer=True)
     follower.member.peer_message(followers(lab, leader)[1].name, request)
     follower.run()
     assert follower.member.term == 9
+
     lab.now += 0.06
     leader.run()
     lab.deliver((leader.name, follower.name))
     lab.deliver((follower.name, leader.name))
+
     assert leader.member.term == 9
     assert not leader.member.leads

@@ -41,11 +41,12 @@ def test_the_published_library_runs_code_from_the_network_and_from_its_log(tmp_p
 
 
 def test_kvstore_rejects_a_pickle_as_a_message(tmp_path: Path) -> None:
-    data = pickle.dumps(Payload(tmp_path / "ran"), 2)
+    data = pickle.dumps(Payload(tmp_path / "ran"), protocol=2)
     decoder = FrameDecoder()
     decoder.feed(encode_frame(data))
     payload = decoder.next_payload()
     assert payload == data
+
     for decode in (decode_message, decode_greeting):
         with pytest.raises(messages.BadMessage):
             decode(payload)
@@ -65,21 +66,24 @@ def no_pickle(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("no_pickle")
 def test_kvstore_refuses_pickled_entries_and_keeps_client_data_as_bytes(tmp_path: Path) -> None:
-    data = pickle.dumps(Payload(tmp_path / "ran"), 2)
+    data = pickle.dumps(Payload(tmp_path / "ran"), protocol=2)
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     follower = followers(lab, leader)[0]
     leader.propose(b"x")
     append = lab.wires[leader.name, follower.name].popleft()
     assert isinstance(append, messages.Append)
+
     for kind in (b"\x02", b"\x03"):
-        before, dropped = list(follower.journal.entries), follower.member.dropped_total
+        before = list(follower.journal.entries)
+        dropped = follower.member.dropped_total
         follower.member.peer_message(
             leader.name, msgspec.structs.replace(append, entries=[(append.term, kind + data)], commit_index=99)
         )
         follower.run()
         assert follower.journal.entries == before
         assert follower.member.dropped_total == dropped + 1
+
     follower.member.peer_message(leader.name, append)
     outcome = leader.propose(data)
     lab.advance(0.2)

@@ -18,8 +18,8 @@ from regressions.published import run_on_published_library
 
 @pytest.fixture(scope="module")
 def published_results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, object]:
-    answer: dict[str, object] = run_on_published_library("dumps", tmp_path_factory.mktemp("dumps"))
-    return answer
+    results: dict[str, object] = run_on_published_library("dumps", tmp_path_factory.mktemp("dumps"))
+    return results
 
 
 @pytest.mark.long
@@ -51,23 +51,26 @@ def test_kvstore_syncs_a_snapshot_before_renaming_and_never_forks(monkeypatch: p
     monkeypatch.setattr(os, "fork", lambda: pytest.fail("a fork"))
     disk = RecordingDisk()
     node = directories.open_node(disk)
-    directories.write(node, 20)
-    directories.apply(node, 20)
+    directories.write(node, last=20)
+    directories.apply(node, last=20)
     disk.done.clear()
+
     info = directories.snapshot(node)
     assert disk.done[-3:] == ["sync", "rename", "sync_dir"]
     assert disk.done.index("sync") > max(place for place, what in enumerate(disk.done) if what == "pwrite")
-    again = directories.open_node(disk.after_crash(LOST))
-    assert again.snapshots.latest() == info
-    assert again.machine.applied_index == 20
+
+    restarted = directories.open_node(disk.after_crash(LOST))
+    assert restarted.snapshots.latest() == info
+    assert restarted.machine.applied_index == 20
 
 
 def test_kvstore_refuses_to_start_on_a_damaged_snapshot() -> None:
     disk = SimDisk()
     node = directories.open_node(disk)
-    directories.write(node, 20)
-    directories.apply(node, 20)
+    directories.write(node, last=20)
+    directories.apply(node, last=20)
     info = directories.snapshot(node)
+
     for offset in range(0, info.size, 7):
         damaged = disk.copy()
         damaged.flip(info.path, offset)

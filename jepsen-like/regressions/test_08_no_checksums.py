@@ -34,12 +34,14 @@ def test_the_published_library_reads_an_altered_value(tmp_path: Path) -> None:
 def test_kvstore_refuses_to_start_on_an_altered_entry() -> None:
     disk = SimDisk()
     node = directories.open_node(disk)
-    directories.write(node, 10, b"a value that was acknowledged")
+    directories.write(node, last=10, value=b"a value that was acknowledged")
     node.journal.close()
+
     paths = [f"data/journal/{name}" for name in disk.list("data/journal")]
     (path,) = [path for path in paths if b"acknowledged" in disk.read(path)]
     data = disk.read(path)
     place = data.index(b"acknowledged")
+
     for offset in range(place - 40, place + 12):
         damaged = disk.copy()
         damaged.flip(path, offset, bit=1)
@@ -51,6 +53,7 @@ def run_on_tiny_disk(module: str, directory: Path) -> subprocess.CompletedProces
     """Run the module on a small private file system. Skip the test if none can be mounted."""
     if shutil.which("unshare") is None:
         pytest.skip("no unshare: a small file system cannot be mounted here")
+
     mounted = f'mount -t tmpfs -o size={TINY_DISK_BYTES} tmpfs "$1" || exit 99; shift; exec "$@"'
     command = ["unshare", "--map-root-user", "--mount", "sh", "-c", mounted, "sh", str(directory)]
     root = Path(published.__file__).parents[2]

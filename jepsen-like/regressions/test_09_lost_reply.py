@@ -42,18 +42,21 @@ def test_kvstore_reports_an_unknown_outcome_in_time(reset: bool) -> None:
         leader = cluster.leader()
         assert leader is not None
         follower = next(name for name in cluster.names if name != leader)
+
         began = cluster.time.now
         cluster.network.block(leader, follower)
         answer = cluster.call(follower, write)
         cluster.run_for(0.05)
         if reset:
             cluster.network.reset(leader, follower)
+
         with pytest.raises(DeadlineExceeded) as raised:
             cluster.run(answer)
         assert raised.value.outcome == "unknown"
         # After a reset, the follower waits out an election, because a leader's log would show the outcome.
         waited_s = 2 * cluster.settings.election_s_max if reset else TIMEOUT_S
         assert cluster.time.now - began < waited_s + 0.5
+
         cluster.network.heal_all()
         cluster.run_for(3.0)
         records = [node.machine.get(b"k") for name in cluster.names if (node := cluster.node(name)) is not None]

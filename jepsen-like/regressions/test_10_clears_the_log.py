@@ -28,11 +28,13 @@ def test_published_library_loses_entries_acknowledged_after_the_snapshot(tmp_pat
 def test_kvstore_keeps_every_acknowledged_entry(fate: Fate) -> None:
     disk = SimDisk()
     node = directories.open_node(disk)
-    directories.write(node, 10)
-    directories.apply(node, 7)
+    directories.write(node, last=10)
+    directories.apply(node, last=7)
     directories.snapshot(node)
-    again = directories.open_node(disk.after_crash(fate))
-    assert again.machine.applied_index == 7
-    assert again.journal.last_index == 10
-    directories.apply(again, 10)
-    assert [again.machine.get(b"k%d" % index) is not None for index in range(2, 11)] == [True] * 9
+
+    restarted = directories.open_node(disk.after_crash(fate))
+    assert restarted.machine.applied_index == 7
+    assert restarted.journal.last_index == 10
+
+    directories.apply(restarted, last=10)
+    assert [restarted.machine.get(b"k%d" % index) is not None for index in range(2, 11)] == [True] * 9

@@ -20,8 +20,8 @@ from tests.support.store.lab import Lab
 
 @pytest.fixture(scope="module")
 def published_results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, object]]:
-    answer: dict[str, dict[str, object]] = run_on_published_library("late_snapshot", tmp_path_factory.mktemp("late"))
-    return answer
+    results: dict[str, dict[str, object]] = run_on_published_library("late_snapshot", tmp_path_factory.mktemp("late"))
+    return results
 
 
 @pytest.mark.long
@@ -52,6 +52,7 @@ def test_kvstore_answers_and_ignores_a_late_snapshot() -> None:
     lab.advance(0.1)
     commit = follower.journal.commit_index
     before = (list(follower.journal.entries), follower.member.applied_index, list(follower.log))
+
     for index in (commit - 3, commit):
         chunk = wire.SnapshotChunk(
             term=leader.member.term, seq=1, index=index, index_term=leader.member.term, offset=0, size=4, data=b"data"
@@ -61,6 +62,7 @@ def test_kvstore_answers_and_ignores_a_late_snapshot() -> None:
         reply = lab.wires[follower.name, leader.name][-1]
         assert isinstance(reply, wire.SnapshotReply)
         assert (reply.index, reply.done) == (index, True)
+
     assert follower.error is None
     assert (follower.journal.entries, follower.member.applied_index, follower.log) == before
 
@@ -68,14 +70,15 @@ def test_kvstore_answers_and_ignores_a_late_snapshot() -> None:
 def test_kvstore_refuses_to_start_without_its_snapshot() -> None:
     disk = SimDisk()
     node = directories.open_node(disk)
-    directories.write(node, 50, bytes(1_000))
-    directories.apply(node, 45)
+    directories.write(node, last=50, value=bytes(1_000))
+    directories.apply(node, last=45)
     info = directories.snapshot(node)
     node.journal.compact(info.index, keep_bytes=0)
     for _ in range(10):
         node.journal.sync()
     assert node.journal.log.first_index > 1, "nothing was cut: the test shows nothing"
     assert directories.open_node(disk.copy()).machine.applied_index == 45
+
     disk.remove(info.path)
     with pytest.raises(CorruptData, match="there is no snapshot"):
         directories.open_node(disk)

@@ -34,21 +34,26 @@ def test_kvstore_sends_a_lagging_follower_the_entries() -> None:
     for _ in range(50):
         leader.propose(bytes(1_000))
         lab.settle()
+
     follower_index = behind.journal.last_index
     for _ in range(3):
         leader.propose(bytes(4_000))
         lab.settle(behind.name)
+
     _, index, term = leader.journal.entries[-1]
     writer = leader.snapshots.writer(index, term, leader.member.configuration)
     writer.add(b"never sent")
     writer.commit()
+
     without_tail = Journal.open(leader.disk.copy(), "/journal", segment_bytes=SEGMENT_BYTES)
     compact(without_tail, index, keep_bytes=0)
     assert without_tail.entries[0].index > follower_index, (
         "a snapshot would not be needed anyway: the test shows nothing"
     )
+
     compact(leader.journal, index, keep_bytes=16 << 10)
     assert 1 < leader.journal.entries[0].index <= follower_index
+
     sent: list[wire.Message] = []
     end = lab.now + 0.3
     while lab.now < end:
@@ -56,6 +61,7 @@ def test_kvstore_sends_a_lagging_follower_the_entries() -> None:
         leader.run()
         sent += lab.wires[leader.name, behind.name]
         lab.settle()
+
     assert behind.journal.entries[-1] == leader.journal.entries[-1]
     assert not any(isinstance(message, wire.SnapshotChunk) for message in sent)
 

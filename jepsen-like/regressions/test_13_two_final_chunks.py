@@ -28,8 +28,10 @@ def test_kvstore_replicates_a_command_near_the_batch_size_multiple(size: int) ->
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     command = bytes(size)
+
     outcome = leader.propose(command)
     lab.advance(0.2)
+
     assert outcome == [command]
     assert [node.log for node in lab.nodes.values()] == [[command]] * 3
     assert [node.error for node in lab.nodes.values()] == [None] * 3

@@ -18,8 +18,10 @@ from tests.support.store.lab import Lab, LabNode
 
 @pytest.fixture(scope="module")
 def published_results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, object]]:
-    answer: dict[str, dict[str, object]] = run_on_published_library("membership", tmp_path_factory.mktemp("membership"))
-    return answer
+    results: dict[str, dict[str, object]] = run_on_published_library(
+        "membership", tmp_path_factory.mktemp("membership")
+    )
+    return results
 
 
 @pytest.mark.long
@@ -36,19 +38,21 @@ def test_published_library_ignores_a_logged_membership_change_after_restart(
 
 
 def with_learner(node: LabNode, name: str) -> str | None:
-    seats = (*node.member.configuration.members, Member(name, "", "", False, ""))
-    why_not = node.member.change(tuple(sorted(seats)), lambda _result, _index, _error: None)
-    return None if why_not is None else str(why_not)
+    members = (*node.member.configuration.members, Member(name, peer="", http="", voter=False, identity=""))
+    refusal = node.member.change(tuple(sorted(members)), lambda _result, _index, _error: None)
+    return None if refusal is None else str(refusal)
 
 
 def test_kvstore_refuses_a_second_change_until_the_first_commits() -> None:
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     lab.advance(0.1)
+
     assert with_learner(leader, "d") is None
     assert "one at a time" in str(with_learner(leader, "e"))
     leader.run()
     assert leader.member.configuration.names == ("a", "b", "c", "d")
+
     lab.advance(0.1, "d")
     assert with_learner(leader, "e") is None
 
@@ -57,7 +61,8 @@ def test_kvstore_never_changes_two_voters_at_once() -> None:
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     lab.advance(0.1)
-    voters = tuple(Member(name, "", "", True, "") for name in ("a", "b", "c", "d", "e"))
+
+    voters = tuple(Member(name, peer="", http="", voter=True, identity="") for name in ("a", "b", "c", "d", "e"))
     assert "only one voter" in str(leader.member.change(voters, lambda _result, _index, _error: None))
 
 
@@ -65,10 +70,12 @@ def test_kvstore_restarted_node_uses_the_membership_in_its_log() -> None:
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     lab.advance(0.1)
+
     assert with_learner(leader, "d") is None
     leader.run()
     index = leader.member.configuration.index
     assert leader.journal.commit_index < index
-    again = restart(lab, leader.name)
-    assert again.member.configuration.index == index
-    assert again.member.configuration.names == ("a", "b", "c", "d")
+
+    restarted = restart(lab, leader.name)
+    assert restarted.member.configuration.index == index
+    assert restarted.member.configuration.names == ("a", "b", "c", "d")

@@ -42,6 +42,7 @@ def test_kvstore_member_stops_at_the_first_failed_apply(monkeypatch: pytest.Monk
     monkeypatch.setattr(node, "apply", fail)
     outcome = node.propose(b"x")
     lab.advance(5.0)
+
     assert len(attempts) == 1
     assert isinstance(node.error, ValueError)
     assert len(outcome) == 1
@@ -66,6 +67,7 @@ def test_kvstore_names_the_failing_entry_and_command(monkeypatch: pytest.MonkeyP
     try:
         cluster.start_all()
         cluster.run_for(3.0)
+
         monkeypatch.setattr(Machine, "apply", fail)
         index = cluster.digests()["a"][0] + 1
         with pytest.raises(AssertionError, match=rf"log index {index}, .*the command is .*poison"):

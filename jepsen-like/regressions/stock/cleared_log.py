@@ -22,13 +22,16 @@ node = cluster.nodes["a"]
 results = [node.write(f"dumped-{number}") for number in range(5)]
 cluster.advance(2.0)
 results += [node.write(f"later-{number}") for number in range(5)]
+
 node.forceLogCompaction()
-delete_entries, journal.FileJournal.deleteEntriesTo = journal.FileJournal.deleteEntriesTo, raise_killed
+delete_entries = journal.FileJournal.deleteEntriesTo
+journal.FileJournal.deleteEntriesTo = raise_killed
 try:
     cluster.advance(1.0)
 except Killed:
     at_the_kill = node.last_index()
 journal.FileJournal.deleteEntriesTo = delete_entries
+
 restarted = cluster.start("a")
 last_journal_index = restarted.last_index()
 cluster.tick()

@@ -57,10 +57,12 @@ def start_on_damaged_dump() -> dict[str, Any]:
     node = cluster.nodes["a"]
     results = [node.write(f"k{number}") for number in range(10)]
     cluster.advance(2.0)
+
     node.forceLogCompaction()
     spy_on("fsync", lambda: calls.append("fsync"))
     spy_on("fdatasync", lambda: calls.append("fdatasync"))
     cluster.advance(1.0)
+
     path = os.path.join(directory, "a.fullDump")
     size = os.path.getsize(path)
     with open(path, "r+b") as file:
@@ -68,13 +70,14 @@ def start_on_damaged_dump() -> dict[str, Any]:
         byte = file.read(1)[0]
         file.seek(size // 2)
         file.write(bytes((byte ^ 0x10,)))
-    again = cluster.start("a")
+
+    restarted = cluster.start("a")
     cluster.advance(2.0)
     return {
         "acknowledged": sum(answer == [0] for answer in results),
         "synced": calls,
-        "starts_and_leads": again.leads,
-        "keys_after_restart": len(again.data),
+        "starts_and_leads": restarted.leads,
+        "keys_after_restart": len(restarted.data),
     }
 
 

@@ -9,13 +9,15 @@ def isolated_node_rejoins() -> dict[str, Any]:
     """Node c is isolated for 3 s, which is less than the library's connection timeout."""
     cluster = SteppedCluster("a", "b", "c")
     leader = cluster.elect("a")
-    before = leader.raftCurrentTerm
+    term_before = leader.raftCurrentTerm
+
     end = cluster.now + 3.0
     while cluster.now < end:
         cluster.now += 0.05
         cluster.tick()
         cluster.settle(cut={"c"})
-    raised = cluster.nodes["c"].raftCurrentTerm - before
+    raised = cluster.nodes["c"].raftCurrentTerm - term_before
+
     cluster.now += ELECTION_S
     cluster.tick("c")
     cluster.settle()
@@ -31,6 +33,7 @@ def leader_isolated_for(seconds: float) -> dict[str, Any]:
     old = cluster.elect("a")
     old.write("k", "old")
     cluster.advance(0.5)
+
     new = cluster.elect("b", cut={"a"})
     results = new.write("k", "new")
     cluster.advance(seconds, "b", "c", cut={"a"})
@@ -56,6 +59,7 @@ def follower_has_higher_term() -> dict[str, Any]:
     cluster = SteppedCluster("a", "b", "c")
     leader = cluster.elect("a")
     request = {"type": "request_vote", "term": 9, "last_log_index": 1, "last_log_term": 0}
+
     cluster.queues["stranger", "b"].append(request)
     cluster.deliver(("stranger", "b"))
     cluster.advance(0.3, "a", cut={"c"})

@@ -21,6 +21,7 @@ def count_votes(candidate: str) -> int:
 
 request_vote("b")
 first_votes = count_votes("b")
+
 restarted = cluster.start("a")
 term = restarted.raftCurrentTerm
 request_vote("c")

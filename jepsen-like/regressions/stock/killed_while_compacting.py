@@ -20,12 +20,12 @@ def run(directory: Path, writes_before_kill: int) -> dict[str, Any]:
     Return the acknowledged writes, those present after the restart, and whether the kill happened.
     """
     directory.mkdir()
-    left = [writes_before_kill]
+    writes_left = [writes_before_kill]
 
     def killing_write(self: Any, offset: int, values: bytes) -> None:
-        if left[0] == 0:
+        if writes_left[0] == 0:
             raise Killed
-        left[0] -= 1
+        writes_left[0] -= 1
         write(self, offset, values)
 
     def killing_cut(self: Any, entries: int) -> None:
@@ -37,6 +37,7 @@ def run(directory: Path, writes_before_kill: int) -> dict[str, Any]:
     results = [node.write(f"dumped-{number}") for number in range(5)]
     cluster.advance(2.0)
     results += [node.write(f"later-{number}") for number in range(5)]
+
     node.forceLogCompaction()
     journal.FileJournal.deleteEntriesTo = killing_cut
     try:
@@ -46,10 +47,11 @@ def run(directory: Path, writes_before_kill: int) -> dict[str, Any]:
         killed = True
     journal.FileJournal.deleteEntriesTo = delete_entries
     journal.ResizableFile.write = write
-    again = cluster.start("a")
+
+    restarted = cluster.start("a")
     cluster.advance(2.0)
     acknowledged = sum(answer == [0] for answer in results)
-    return {"killed": killed, "acknowledged": acknowledged, "lost": acknowledged - len(again.data)}
+    return {"killed": killed, "acknowledged": acknowledged, "lost": acknowledged - len(restarted.data)}
 
 
 runs: list[dict[str, Any]] = []

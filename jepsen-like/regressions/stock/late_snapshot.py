@@ -21,9 +21,11 @@ def second_snapshot() -> dict[str, Any]:
     cluster.advance(0.5, cut={"c"})
     results += [leader.write(f"new-{number}") for number in range(10)]
     cluster.advance(1.0, cut={"c"})
+
     c = cluster.nodes["c"]
     while len(cluster.queues["c", "a"]) < 2:  # two heartbeats are refused
         cluster.advance(0.05, "a", cut={"b"}, held={("c", "a")})
+
     applied = []
     for _ in range(2):  # each refusal is answered, and the answer arrives whole
         cluster.deliver(("c", "a"))
@@ -35,6 +37,7 @@ def second_snapshot() -> dict[str, Any]:
             if not to_c:
                 cluster.tick("c")
             applied.append((c.raftLastApplied, len(c.data)))
+
     steps = applied[:1] + [now for before, now in pairwise(applied) if now != before]
     return {"acknowledged": sum(answer == [0] for answer in results), "applied_index_and_keys": steps}
 
@@ -46,15 +49,16 @@ def start_without_dump() -> dict[str, Any]:
     cluster.advance(2.0)
     node.forceLogCompaction()
     cluster.advance(1.0)
+
     os.unlink(os.path.join(sys.argv[1], "a.fullDump"))
-    again = cluster.start("a")
-    first = again.log()[0][0]
+    restarted = cluster.start("a")
+    first_index = restarted.log()[0][0]
     cluster.advance(2.0)
     return {
         "acknowledged": sum(answer == [0] for answer in results),
-        "log_begins_at": first,
-        "starts_and_leads": again.leads,
-        "keys": len(again.data),
+        "log_begins_at": first_index,
+        "starts_and_leads": restarted.leads,
+        "keys": len(restarted.data),
     }
 
 

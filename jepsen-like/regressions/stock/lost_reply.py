@@ -4,12 +4,14 @@ from regressions.stock.stepped_cluster import SteppedCluster, print_result
 
 cluster = SteppedCluster("a", "b", "c")
 cluster.elect("a")
+
 results = cluster.nodes["b"].write("k", "v")
 cluster.tick("b")
 cluster.deliver(("b", "a"))
 cluster.tick("a")
 lost_message_types = [message["type"] for message in cluster.queues["a", "b"]]
 cluster.queues["a", "b"].clear()
+
 cluster.advance(120.0)
 print_result(
     lost=lost_message_types,

@@ -13,6 +13,7 @@ from regressions.stock.stepped_cluster import SteppedCluster, print_result
 def two_concurrent_changes() -> dict[str, Any]:
     cluster = SteppedCluster("a", "b", "c", dynamicMembershipChange=True)
     leader = cluster.elect("a")
+
     reasons: list[int] = []
     for name in ("d", "e"):
         leader.addNodeToCluster(  # type: ignore[attr-defined]
@@ -32,14 +33,15 @@ def restart() -> dict[str, Any]:
     leader = cluster.elect("a")
     leader.addNodeToCluster(Node("d"))  # type: ignore[attr-defined]
     cluster.advance(0.3, "a", cut={"b", "c"})
-    before = sorted(node.id for node in leader.otherNodes)
-    last = leader.last_index()
-    again = cluster.start("a")
+    others_before = sorted(node.id for node in leader.otherNodes)
+    last_index = leader.last_index()
+
+    restarted = cluster.start("a")
     cluster.tick("a")
     return {
-        "others_before": before,
-        "entry_survived": again.last_index() == last,
-        "others_after": sorted(node.id for node in again.otherNodes),
+        "others_before": others_before,
+        "entry_survived": restarted.last_index() == last_index,
+        "others_after": sorted(node.id for node in restarted.otherNodes),
     }
 
 

@@ -34,6 +34,7 @@ cluster = SteppedCluster("a", "b", "c", directory=sys.argv[1])
 leader = cluster.elect("a")
 results = leader.write("k", "v")
 cluster.advance(2.0)
+
 calls_before = list(calls)
 for node in cluster.nodes.values():
     node._doDestroy()

@@ -7,13 +7,16 @@ leader = cluster.elect("a")
 for number in range(50):
     leader.write(f"k{number}", "v" * 1_000)
 cluster.advance(1.0)
+
 lagging_last_index = cluster.nodes["c"].last_index()
 for number in range(3):
     leader.write(f"more-{number}")
 cluster.advance(0.5, cut={"c"})
 leader.forceLogCompaction()
 cluster.advance(0.5, cut={"c"})
-snapshots = sent = 0
+
+snapshots = 0
+sent = 0
 for _ in range(10):
     cluster.now += 0.15
     cluster.tick("a")
@@ -23,6 +26,7 @@ for _ in range(10):
             sent += len(message["serialized"][0])
     cluster.settle()
 cluster.tick("c")
+
 print_result(
     lag_in_entries=leader.last_index() - lagging_last_index,
     entries_left_in_the_leaders_log=len(leader.log()),

@@ -22,15 +22,18 @@ stepped_cluster.Store = FailingStore  # type: ignore[misc]
 cluster = SteppedCluster("a")
 node = cluster.nodes["a"]
 cluster.advance(2.0)
+
 failing_results: list[Any] = []
 node.fail(callback=lambda *answer: failing_results.append(answer))  # type: ignore[attr-defined]
 next_write_results = node.write("k", "v")
+
 for _ in range(100):
     cluster.now += 0.05
     try:
         cluster.tick("a")
     except ValueError:  # SyncObj._autoTickThread logs it, waits a little and ticks again
         continue
+
 print_result(
     attempts=attempts,
     still_leads=node.leads,

@@ -31,7 +31,8 @@ class Network(Transport):
 
     def __init__(self, cluster: "SteppedCluster", name: str) -> None:
         super().__init__(None, None, [])
-        self._cluster, self._name = cluster, name
+        self._cluster = cluster
+        self._name = name
 
     def send(self, node: Node, message: Any) -> bool:
         self._cluster.queues[self._name, node.id].append(message)
@@ -42,7 +43,8 @@ class Store(SyncObj):
     """A replicated dictionary, as the library's manual shows it."""
 
     def __init__(self, name: str, others: Iterable[str], conf: SyncObjConf, transport: Network) -> None:
-        self.name, self.network = name, transport
+        self.name = name
+        self.network = transport
         super().__init__(Node(name), [Node(other) for other in others], conf, transport=transport)
         self.data: dict[str, Any] = {}  # what is set after the library's own attributes is replicated state, and dumped
 
@@ -97,11 +99,14 @@ class SteppedCluster:
         if self._directory is not None:
             files = {f"{kind}File": os.path.join(self._directory, f"{name}.{kind}") for kind in ("journal", "fullDump")}
         conf = SyncObjConf(autoTick=False, useFork=False, **files, **self._options)
+
         for wire in self.queues:
             if name in wire:
                 self.queues[wire].clear()
+
         others = [other for other in self.names if other != name]
-        node = self.nodes[name] = Store(name, others, conf, Network(self, name))
+        node = Store(name, others, conf, Network(self, name))
+        self.nodes[name] = node
         for other in others:
             node.network._onNodeConnected(Node(other))
         return node
@@ -123,12 +128,12 @@ class SteppedCluster:
 
     def settle(self, *, cut: Collection[str] = (), held: Collection[Link] = ()) -> None:
         """Deliver all messages, except those to or from `cut` (dropped) and those on `held` links (kept)."""
-        going = True
-        while going:
+        delivered = True
+        while delivered:
             for (source, target), wire in self.queues.items():
                 if (source in cut or target in cut) and (source, target) not in held:
                     wire.clear()
-            going = self.deliver(*[wire for wire in list(self.queues) if wire not in held])
+            delivered = self.deliver(*[wire for wire in list(self.queues) if wire not in held])
 
     def advance(
         self, seconds: float, *names: str, cut: Collection[str] = (), held: Collection[Link] = (), step: float = 0.05

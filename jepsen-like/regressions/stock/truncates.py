@@ -33,11 +33,13 @@ def lose_acknowledged_writes() -> tuple[int, int]:
     cluster = SteppedCluster("a", "b", "c")
     cluster.elect("a")
     results = five_writes(cluster, cut={"c"})
+
     deliver_first_acknowledgement(cluster)
     while cluster.deliver(("b", "a")):
         pass
     cluster.tick("a")
     acknowledged = sum(answer == [0] for answer in results)
+
     cluster.deliver(("a", "b"))
     cluster.queues.clear()  # a fails, with what was still to be sent
     cluster.elect("b", cut={"a"})

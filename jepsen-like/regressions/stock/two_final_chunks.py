@@ -7,6 +7,7 @@ BATCH_BYTES = 2**16  # appendEntriesBatchSizeBytes, by default
 cluster = SteppedCluster("a", "b", "c")
 leader = cluster.elect("a")
 results = leader.write("k", "v" * (2 * BATCH_BYTES - 64))
+
 errors: list[str] = []
 chunks: list[list[str]] = []
 for _ in range(20):
@@ -22,4 +23,5 @@ for _ in range(20):
             except Exception as error:
                 errors.append(type(error).__name__)
     cluster.deliver(("b", "a"), ("c", "a"))
+
 print_result(chunks=chunks[:1], errors=sorted(set(errors)), attempts=len(chunks), acknowledged=results == [0])

@@ -51,6 +51,7 @@ def send_over_tcp() -> None:
         reserved.bind(("127.0.0.1", 0))
         port = reserved.getsockname()[1]
     node = SyncObj(TCPNode(f"127.0.0.1:{port}"), [], SyncObjConf(autoTick=False, bindAddress=f"127.0.0.1:{port}"))
+
     frame = zlib.compress(payload("frame"))
     with socket.create_connection(("127.0.0.1", port)) as stranger:
         stranger.sendall(struct.pack("i", len(frame)) + frame)
