@@ -32,6 +32,7 @@ from tests.support.programs.job_libraries import (
     install,
     unexplained_repetitions,
 )
+from tests.support.programs.redis_server import real_redis
 
 pytestmark = pytest.mark.long
 
@@ -193,24 +194,21 @@ def test_acknowledged_jobs_run_and_repeat_only_after_faults(cluster, apps, tmp_p
 @pytest.mark.parametrize(("library", "place"), [("huey", "in-job"), ("celery", "on-receipt")])
 def test_jobs_that_a_library_loses_are_lost_with_redis_too(library, place, libraries_bin, tmp_path):
     """When the worker is stopped at `place`, a real Redis server has no copy of its job either."""
-    socket = tmp_path / "socket"
-    command = ["redis-server", "--port", "0", "--unixsocket", socket, "--save", ""]
     scheme = "redis+socket" if library == "celery" else "unix"
-    app = Application(library, libraries_bin, f"{scheme}://{socket}", tmp_path / library)
-    app.environment["JOBS_PLAIN_HUEY"] = "1"
-    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL) as server:
-        try:
-            poll_until(socket.exists)
-            app.hang(place)
-            app.produce(1, 0)
-            poll_until(lambda: app.jobs("hanging") and app.jobs("acknowledged"), app.supervise)
-            app.kill_worker()
-            with Redis(unix_socket_path=str(socket)) as redis:
-                assert [key for key in redis.scan_iter() if not key.startswith(b"_kombu.binding")] == []
-            assert not app.jobs("ran")
-        finally:
-            app.close()
-            server.kill()
+    with (
+        real_redis() as socket_path,
+        closing(Application(library, libraries_bin, f"{scheme}://{socket_path}", tmp_path / library)) as app,
+    ):
+        app.environment["JOBS_PLAIN_HUEY"] = "1"
+        app.hang(place)
+        app.produce(1, 0)
+        poll_until(lambda: app.jobs("hanging") and app.jobs("acknowledged"), app.supervise)
+
+        app.kill_worker()
+
+        with Redis(unix_socket_path=socket_path) as redis:
+            assert [key for key in redis.scan_iter() if not key.startswith(b"_kombu.binding")] == []
+        assert not app.jobs("ran")
 
 
 @pytest.fixture
