@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import shlex
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -55,7 +56,7 @@ def test_cluster_up_prints_one_json_line_when_every_node_is_ready(cluster_dir: P
 
 def test_env_prints_the_cluster_variables(shared_cluster_dir: Path) -> None:
     done = kv("cluster", "env", "--dir", str(shared_cluster_dir))
-    variables = dict(line.removeprefix("export ").split("=", 1) for line in done.stdout.splitlines())
+    variables = dict(shlex.split(line.removeprefix("export "))[0].split("=", 1) for line in done.stdout.splitlines())
     assert variables == kv_json("cluster", "env", "--dir", str(shared_cluster_dir))
     assert variables["KV_CLUSTER_DIR"] == str(shared_cluster_dir)
     with urllib.request.urlopen(f"{variables['KV_ENDPOINTS'].split(',')[0]}/readyz", timeout=30) as response:
@@ -107,7 +108,8 @@ def test_down_keeps_the_data_and_purge_deletes_it(cluster_dir: Path) -> None:
     endpoint = kv_json("cluster", "up", "--nodes", "1", "--dir", str(cluster_dir))["endpoints"][0]
     assert kv("put", "k", "kept", "--endpoints", endpoint).returncode == 0
 
-    kept = f"the data is kept in {cluster_dir}: kv cluster up --dir {cluster_dir} starts it again"
+    quoted_dir = shlex.quote(str(cluster_dir))
+    kept = f"the data is kept in {quoted_dir}: kv cluster up --dir {quoted_dir} starts it again"
     for expected in ("stopped", "was not running"):
         done = kv("cluster", "down", "--dir", str(cluster_dir), "-o", "json")
         document = {"dir": str(cluster_dir), "nodes": [{"name": "n1", "state": "stopped", "pid": None}]}
@@ -119,7 +121,7 @@ def test_down_keeps_the_data_and_purge_deletes_it(cluster_dir: Path) -> None:
     assert kv("get", "k", "--endpoints", endpoint).stdout.strip() == "kept"
 
     purged = kv("cluster", "down", "--purge", "--dir", str(cluster_dir))
-    assert (purged.returncode, purged.stderr) == (0, f"kv: stopped; the data in {cluster_dir} is deleted\n")
+    assert (purged.returncode, purged.stderr) == (0, f"kv: stopped; the data in {quoted_dir} is deleted\n")
     assert not cluster_dir.exists()
 
     gone = kv("cluster", "down", "--purge", "--dir", str(cluster_dir))

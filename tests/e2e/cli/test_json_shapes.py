@@ -94,7 +94,7 @@ def test_json_documents_have_the_documented_fields(
     kv("snapshot save backup")
     kv("snapshot verify backup")
     kv("snapshot get backup c")
-    kv(f"snapshot restore backup --name r1 --data-dir {tmp_path / 'restored'}")
+    kv(f"snapshot restore backup --name r1 --data-dir {shlex.quote(str(tmp_path / 'restored'))}")
 
     kv("doctor")
     frame = kv("top --count 1 --interval 0.2").single
@@ -136,10 +136,11 @@ def test_json_documents_have_the_documented_fields(
     kv("keyring move keys 1 old-keys")
 
     kv("odds --nodes 3")
-    kv(f"cluster env --dir {cluster.topology.directory}")
-    kv(f"cluster status --dir {cluster.topology.directory}")
-    kv(f"cluster pause n1 --dir {cluster.topology.directory}")
-    kv(f"cluster resume n1 --dir {cluster.topology.directory}")
+    quoted_dir = shlex.quote(str(cluster.topology.directory))
+    kv(f"cluster env --dir {quoted_dir}")
+    kv(f"cluster status --dir {quoted_dir}")
+    kv(f"cluster pause n1 --dir {quoted_dir}")
+    kv(f"cluster resume n1 --dir {quoted_dir}")
     kv("bench put --count 5 --keys 2 --warmup 0")
 
     # No request was made between the two samples of `kv top`, so its lists are empty.

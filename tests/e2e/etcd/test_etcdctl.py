@@ -1,6 +1,7 @@
 """etcdctl against a cluster of three while nodes are killed."""
 
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -70,7 +71,8 @@ def test_lock_has_one_holder_while_nodes_die(cluster: Cluster, tmp_path: Path) -
     """Each holder logs its start and end to one file; the intervals must not overlap."""
     endpoints = etcd_endpoints(cluster)
     log = tmp_path / "log"
-    hold = f"echo in >> {log}; sleep 0.3; echo out >> {log}"
+    quoted_log = shlex.quote(str(log))
+    hold = f"echo in >> {quoted_log}; sleep 0.3; echo out >> {quoted_log}"
     contenders = [
         start_etcdctl(endpoints[at:] + endpoints[:at], "lock", "--ttl=5", "name", "--", "sh", "-c", hold)
         for at in (0, 1, 2) * 3

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import shlex
 from contextlib import AsyncExitStack, aclosing
 from pathlib import Path
 
@@ -113,7 +114,7 @@ async def test_running_a_service_requires_its_role(kv_cluster: ClusterFactory, t
 
         try:
             agent_url = f"http://127.0.0.1:{http_runner.addresses[0][1]}"
-            command = f"echo $SERVICE_ID >> {tmp_path}/ran; exec sleep 1000"
+            command = f"echo $SERVICE_ID >> {shlex.quote(str(tmp_path))}/ran; exec sleep 1000"
             async with asyncio.timeout(60):
                 deployments = Deployments(clients["shop"])
                 number = await deployments.deploy("shop", ServiceSpec(command=command))

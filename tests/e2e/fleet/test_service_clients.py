@@ -195,7 +195,7 @@ def test_nginx_follows_a_service_that_keeps_its_port(
     port, service_port = free_ports(2)
     (tmp_path / "nginx.conf").write_text(f"""
 daemon off;
-pid {tmp_path}/nginx.pid;
+pid "{tmp_path}/nginx.pid";
 error_log stderr;
 events {{}}
 http {{

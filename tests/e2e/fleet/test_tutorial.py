@@ -3,6 +3,7 @@
 import json
 import os
 import pwd
+import shlex
 import shutil
 import signal
 import subprocess
@@ -46,7 +47,7 @@ class TutorialEnvironment:
         texts = [block.text for block in blocks("docs/services/tutorial.md")]
         replacements = {
             "https://git.example/team": directory.as_uri(),
-            "~/secrets": str(directory),
+            "~/secrets": shlex.quote(str(directory)),
             "shop.example": "localhost",
             "api.example": "127.0.0.1",
             "0.0.0.0:80": f"127.0.0.1:{self.proxy}",

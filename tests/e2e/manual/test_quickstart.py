@@ -1,6 +1,7 @@
 """The quickstart prints what the README shows, fails on any mismatch, and leaves its cluster running."""
 
 import re
+import shlex
 
 import pytest
 from click.testing import CliRunner
@@ -76,7 +77,7 @@ def test_the_quickstart_prints_what_the_readme_shows_on_a_new_and_on_a_reused_cl
             assert done.returncode == 0, done.stderr
             steps, _, advice = done.stdout.partition("\nPassed in")
             assert without_import_figures(steps).strip() == without_import_figures(SHOWN).strip()
-            assert f"cluster down --purge --dir {directory}" in advice
+            assert f"cluster down --purge --dir {shlex.quote(str(directory))}" in advice
 
             cluster = Cluster.open(directory)
             assert [cluster.state(name) for name in cluster.topology.names] == ["running"] * 3

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import shutil
 import subprocess
 
@@ -117,7 +118,8 @@ def test_volume_is_replaced_and_data_restored_from_a_backup_and_from_a_survivor(
     wait_for(lambda: not old_volume.exists(), WAIT_S)
     operator.wait_for_voters(3)
 
-    operator.run(f"kv snapshot save {tmp_path}/monday.kvsnap; kv put color blue --level all")
+    quoted_dir = shlex.quote(str(tmp_path))
+    operator.run(f"kv snapshot save {quoted_dir}/monday.kvsnap; kv put color blue --level all")
     operator.stop_nodes()
 
     # No pod is ready, and `restart.sh` must still deliver the new template.
@@ -132,6 +134,7 @@ def test_volume_is_replaced_and_data_restored_from_a_backup_and_from_a_survivor(
     operator.stop_nodes()
     for host in hosts[:2]:
         shutil.rmtree(host.directory / "kv")
-    operator.run(f"kv member recover {hosts[2].directory}/kv --data-dir {tmp_path}/recovered --yes")
+    survivor = shlex.quote(str(hosts[2].directory / "kv"))
+    operator.run(f"kv member recover {survivor} --data-dir {quoted_dir}/recovered --yes")
     operator.run(restore.replace("monday.kvsnap", "recovered").replace("tuesday", "wednesday"))
     assert operator.run("kv get color") == "green"

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import shlex
 import shutil
 import signal
 import socket
@@ -47,7 +48,8 @@ def test_cluster_up_with_tls_creates_working_certificates(cluster_dir: Path) -> 
     document = json.loads(done.stdout)
     assert all(endpoint.startswith("https://127.0.0.1:") for endpoint in document["endpoints"])
     assert document["endpoints"] == [node["http"] for node in document["nodes"]]
-    assert f"KV_CACERT={cluster_dir}/tls/ca.pem" in kv("cluster", "env", "--dir", str(cluster_dir)).stdout
+    quoted_ca = shlex.quote(f"{cluster_dir}/tls/ca.pem")
+    assert f"KV_CACERT={quoted_ca}" in kv("cluster", "env", "--dir", str(cluster_dir)).stdout
 
     keys = list((cluster_dir / "tls").glob("*-key.pem"))
     assert len(keys) == 5  # the CA's, three nodes', a client's
