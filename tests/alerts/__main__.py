@@ -31,8 +31,9 @@ SPEEDUP: Final = 60.0
 
 
 class AlertOutcome(NamedTuple):
-    """The result for one alert: the seconds from injecting the fault until it fired, and from healing the fault until
-    it resolved.
+    """The result for one alert.
+
+    `fired_s` counts from the injection of the fault, and `resolved_s` from its healing.
     """
 
     alert: str
@@ -49,6 +50,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--factor", type=float, default=SPEEDUP)
     parser.add_argument("--only", action="append", default=[], help="run only this alert's scenario; may be repeated")
     options = parser.parse_args(arguments)
+
     outcomes = run(options.out, options.factor, options.only)
     table = render_table(outcomes, options.factor)
     (options.out / "alerts.md").write_text(table, encoding="utf-8")
@@ -86,10 +88,9 @@ def run_scenario(
     fired: dict[str, float] = {}
     resolved: dict[str, float] = {}
     problem = ""
-    timeout_s = (
-        max(duration_s(rule["for"]) for rule in load_rules() if rule["alert"] in scenario.alerts) / factor
-        + DETECTION_S_MAX
-    )
+    pending_s = max(duration_s(rule["for"]) for rule in load_rules() if rule["alert"] in scenario.alerts)
+    timeout_s = pending_s / factor + DETECTION_S_MAX
+
     try:
         monitor.wait(scenario.alerts, "inactive", RESOLVED_S_MAX)
         started_at = time.monotonic()
@@ -103,6 +104,7 @@ def run_scenario(
         }
     except (TimeoutError, AssertionError, OSError) as failed:
         problem = str(failed)
+
     for name in scenario.alerts:
         line = f"{name}: fired {fired.get(name, float('nan')):.1f} s, resolved {resolved.get(name, float('nan')):.1f} s"
         print(line + (f"; {problem}" if problem else ""), file=sys.stderr, flush=True)
@@ -129,10 +131,11 @@ def start_cluster(directory: Path, cluster_kind: str) -> Iterator[AlertCluster]:
             "KV_BACKUP_EVERY_S": "2",
             "KV_ENCRYPTION_KEY_FILE": str(keys),
         }
+
     cluster = bring_up(
         directory,
-        3 if cluster_kind == "three" else 1,
-        120.0,
+        nodes=3 if cluster_kind == "three" else 1,
+        timeout_s=120.0,
         env=env,
         tls=cluster_kind == "one",
         program=fault_agent.PROGRAM,
@@ -148,9 +151,8 @@ def start_prometheus(directory: Path, lab: AlertCluster, factor: float) -> Itera
     """Start a Prometheus for the cluster, and wait until it has scraped every node."""
     targets = [urlsplit(endpoint).netloc for endpoint in lab.cluster.endpoints]
     tls = lab.cluster.topology.tls
-    with prometheus.run_prometheus(
-        directory, targets, accelerated_rules(factor), None if tls is None else tls.ca
-    ) as monitor:
+    cacert = None if tls is None else tls.ca
+    with prometheus.run_prometheus(directory, targets, accelerated_rules(factor), cacert) as monitor:
         monitor.wait_scraped(len(targets), RESOLVED_S_MAX)
         monitor.wait([rule["alert"] for rule in load_rules()], "inactive", RESOLVED_S_MAX)
         yield monitor
@@ -160,10 +162,10 @@ def render_table(outcomes: Sequence[AlertOutcome], factor: float) -> str:
     """The outcomes as a Markdown table."""
     lines = [f"Durations {factor:g} times shorter.", ""]
     lines += ["| alert | fault | fired after | resolved after |", "|---|---|---|---|"]
-    for each in outcomes:
-        fired = "never" if each.fired_s is None else f"{each.fired_s:.1f} s"
-        resolved = each.problem or "never" if each.resolved_s is None else f"{each.resolved_s:.1f} s"
-        lines.append(f"| {each.alert} | {each.fault} | {fired} | {resolved} |")
+    for outcome in outcomes:
+        fired = "never" if outcome.fired_s is None else f"{outcome.fired_s:.1f} s"
+        resolved = (outcome.problem or "never") if outcome.resolved_s is None else f"{outcome.resolved_s:.1f} s"
+        lines.append(f"| {outcome.alert} | {outcome.fault} | {fired} | {resolved} |")
     return "\n".join(lines) + "\n"
 
 

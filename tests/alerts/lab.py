@@ -52,22 +52,20 @@ class AlertCluster:
         """Send one HTTP request to a node, without retries; return the status and body. Raises OSError."""
         address = urlsplit(self.cluster.topology.node(name).http)
         tls = self.cluster.tls
-        connection = (
-            http.client.HTTPConnection(address.netloc, timeout=RESPONSE_S_MAX)
-            if tls is None
-            else http.client.HTTPSConnection(
-                address.netloc, timeout=RESPONSE_S_MAX, context=ssl.create_default_context(cafile=tls.cacert)
-            )
-        )
+        if tls is None:
+            connection = http.client.HTTPConnection(address.netloc, timeout=RESPONSE_S_MAX)
+        else:
+            context = ssl.create_default_context(cafile=tls.cacert)
+            connection = http.client.HTTPSConnection(address.netloc, timeout=RESPONSE_S_MAX, context=context)
+
         try:
             data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
             headers = {"Authorization": f"Bearer {token}"} if token else {}
             connection.request(method, target, data, headers)
             response = connection.getresponse()
             content = response.read()
-            return response.status, json.loads(content) if "json" in response.headers.get(
-                "Content-Type", ""
-            ) else content
+            is_json = "json" in response.headers.get("Content-Type", "")
+            return response.status, json.loads(content) if is_json else content
         finally:
             connection.close()
 
@@ -84,6 +82,7 @@ class AlertCluster:
         threads = [threading.Thread(target=repeat, args=(action,), daemon=True) for action in actions]
         for thread in threads:
             thread.start()
+
         try:
             yield
         finally:

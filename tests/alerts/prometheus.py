@@ -38,7 +38,8 @@ class Prometheus:
 
     def wait(self, names: Sequence[str], state: str, timeout_s: float) -> dict[str, float]:
         """Wait until each alert in `names` reaches `state`; return the seconds that each took. Raises TimeoutError."""
-        started_at, reached_s = time.monotonic(), dict[str, float]()
+        started_at = time.monotonic()
+        reached_s = dict[str, float]()
         while len(reached_s) < len(names):
             states = self.states()
             for name in names:
@@ -51,9 +52,7 @@ class Prometheus:
         return reached_s
 
     def wait_scraped(self, targets: int, timeout_s: float) -> None:
-        """Wait until this many targets have been scraped, since `increase` needs a first sample. Raises
-        TimeoutError.
-        """
+        """Wait until this many targets are scraped: `increase` needs a first sample. Raises TimeoutError."""
         deadline = time.monotonic() + timeout_s
         while (
             not (samples := self._get("/api/v1/query?query=sum(up)")["result"])
@@ -72,11 +71,13 @@ class Prometheus:
 def run_prometheus(
     directory: Path, targets: Sequence[str], rules: str, cacert: Path | None = None
 ) -> Iterator[Prometheus]:
-    """Run a Prometheus with `rules` that scrapes `targets` (HOST:PORT), over TLS if `cacert` is given. Raises
-    RuntimeError.
+    """Run a Prometheus with `rules` that scrapes `targets` (HOST:PORT), over TLS if `cacert` is given.
+
+    Raises RuntimeError if it is not installed, or does not become ready.
     """
     if BINARY is None:
         raise RuntimeError("there is no prometheus here: cluster/install-extras.sh")
+
     directory.mkdir(parents=True)
     (directory / "rules.yml").write_text(rules, encoding="utf-8")
     job: dict[str, Any] = {"job_name": "kvstore", "static_configs": [{"targets": list(targets)}]}
@@ -88,6 +89,7 @@ def run_prometheus(
         "scrape_configs": [job],
     }
     (directory / "prometheus.yml").write_text(yaml.safe_dump(config), encoding="utf-8")
+
     (port,) = free_ports(1)
     with (directory / "log").open("wb") as log:
         child = subprocess.Popen(
@@ -101,6 +103,7 @@ def run_prometheus(
             stdout=log,
             stderr=log,
         )
+
     try:
         url = f"http://{HOST}:{port}"
         _wait_until_ready(child, url, directory / "log")

@@ -68,7 +68,7 @@ def follower_paused(lab: AlertCluster) -> Iterator[None]:
 @contextmanager
 def lossy_follower(lab: AlertCluster) -> Iterator[None]:
     victim = lab.cluster.topology.node(lab.followers()[0])
-    loss = PacketLoss([victim.peer_port], 10)
+    loss = PacketLoss([victim.peer_port], percent=10)
     loss.start()
     try:
         yield
@@ -112,7 +112,8 @@ def all_killed(lab: AlertCluster) -> Iterator[None]:
 @contextmanager
 def restore_of_two_members(lab: AlertCluster) -> Iterator[None]:
     topology = lab.cluster.topology
-    backup, members = topology.directory / "backup.kvsnap", {node.name: node.peer for node in topology.nodes}
+    backup = topology.directory / "backup.kvsnap"
+    members = {node.name: node.peer for node in topology.nodes}
     with lab.client() as client, backup.open("wb") as file:
         client.backup(file)
 
@@ -220,15 +221,18 @@ def corrupted_value(lab: AlertCluster) -> Iterator[None]:
 
 @contextmanager
 def duplicate_node(lab: AlertCluster) -> Iterator[None]:
-    victim, topology = lab.followers()[0], lab.cluster.topology
+    victim = lab.followers()[0]
+    topology = lab.cluster.topology
     copy = topology.data_dir(victim).with_name("copied")
     shutil.copytree(topology.data_dir(victim), copy)
-    http, peers = free_ports(2)
+
+    http_port, peer_port = free_ports(2)
     command = [sys.executable, "-m", "kvcli", "serve", "--name", victim, "--data-dir", str(copy)]
-    command += ["--listen", f"{HOST}:{http}", "--listen-peer", f"{HOST}:{peers}"]
+    command += ["--listen", f"{HOST}:{http_port}", "--listen-peer", f"{HOST}:{peer_port}"]
     for node in topology.nodes:
         if node.name != victim:
             command += ["--peer", f"{node.name}={node.peer}"]
+
     with subprocess.Popen(
         command,
         env=environment() | {"KV_CLUSTER_TOKEN": topology.token},
@@ -313,10 +317,11 @@ def ca_expires_in_a_month(lab: AlertCluster) -> Iterator[None]:
     original = path.read_bytes()
     ca = x509.load_pem_x509_certificate(original)
     validity = ca.not_valid_before_utc, ca.not_valid_before_utc + timedelta(days=30)
+
     builder = x509.CertificateBuilder(
         ca.issuer, ca.subject, ca.public_key(), ca.serial_number, *validity, [*ca.extensions]
     )
-    key: Any = load_pem_private_key(key_path.read_bytes(), None)
+    key: Any = load_pem_private_key(key_path.read_bytes(), password=None)
     _replace_file(path, builder.sign(key, SHA256()).public_bytes(Encoding.PEM))
     yield
     _replace_file(path, original)
@@ -326,7 +331,7 @@ def ca_expires_in_a_month(lab: AlertCluster) -> Iterator[None]:
 def certificate_expires_now(lab: AlertCluster) -> Iterator[None]:
     tls = lab.cluster.topology.tls
     assert tls is not None
-    with issued_days_ago(1 - 15 / 86_400):
+    with issued_days_ago(1 - 15 / 86_400):  # 15 s of its one day are left
         authority.make_node(tls.directory, "n1", days=1, force=True)
     yield
     authority.make_node(tls.directory, "n1", force=True)

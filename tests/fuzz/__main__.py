@@ -33,6 +33,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--tls", action="store_true")
     options = parser.parse_args()
+
     options.out.mkdir(parents=True, exist_ok=True)
     wanted = (options.frames, options.requests, options.api_requests, options.commands, options.calls)
     target = Target(*wanted, options.seed, options.tls)

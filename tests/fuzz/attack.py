@@ -97,6 +97,7 @@ async def run_script(
         if isinstance(error, ConnectionRefusedError):
             stats.record_anomaly(number, "connection refused")
         return
+
     limit_s = CLOSE_TIMEOUT_S if script.disconnect_after_s is None else script.disconnect_after_s
     try:
         async with asyncio.timeout(limit_s):
@@ -106,6 +107,7 @@ async def run_script(
             stats.record_anomaly(number, f"not closed after {CLOSE_TIMEOUT_S:g} s")
     finally:
         protocol.transport.abort()
+
     stats.done += 1
     stats.units += script.units
     stats.bytes_sent += len(script.data)

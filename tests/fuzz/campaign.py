@@ -98,6 +98,7 @@ class Campaign:
         self.protocols = {protocol: ProtocolProgress() for protocol in CONVERSATIONS_PER_WORKER}
         self.api: dict[str, Any] = {"requests": 0, "runs": 0, "failures": "", "seconds": 0.0}
         self.problem: str | None = None
+
         self._progress = out / "progress.json"
         if self._progress.exists():
             progress = json.loads(self._progress.read_text())
@@ -118,7 +119,7 @@ class Campaign:
         while (home := self.out / f"cluster-{number}").exists():
             number += 1
         env = {"KV_TOKEN_SECONDS": "86400"}
-        cluster = bring_up(home, 3, env=env, redis=True, etcd=True, tls=self.target.tls)
+        cluster = bring_up(home, nodes=3, env=env, redis=True, etcd=True, tls=self.target.tls)
         if cluster.topology.tls is not None:
             names = [f"{UNKNOWN_PEER_PREFIX}-{number}" for number in range(UNKNOWN_PEER_COUNT)]
             authority.make_node(cluster.topology.tls.directory, UNKNOWN_PEER_PREFIX, hosts=[*names, HOST])
@@ -131,11 +132,15 @@ class Campaign:
         def root(endpoints: Sequence[str]) -> AsyncClient:
             return AsyncClient(endpoints, token=tokens["root"], tls=cluster.tls, timeout_s=10.0)
 
-        monitor, load, stop = NodeMonitor(cluster), Load(root, cluster.endpoints, self.target.rate_hz), asyncio.Event()
+        monitor = NodeMonitor(cluster)
+        load = Load(root, cluster.endpoints, self.target.rate_hz)
+        stop = asyncio.Event()
+
         async with root(cluster.endpoints) as client:
             await _move_leaders(client, cluster)
             facts = await _cluster_facts(cluster, client, tokens)
         (self.out / "facts.json").write_text(json.dumps(facts, indent=1))
+
         await load.start()
         monitoring = asyncio.create_task(monitor.run(stop))
         before = monitor.counters()
@@ -178,6 +183,7 @@ class Campaign:
         else:
             async with root(cluster.endpoints) as client:
                 self.problem = await _convergence_problem(client, ledger.last)
+
         stop.set()
         await asyncio.gather(monitoring, return_exceptions=True)
         summary = self._summary(monitor, load, increases, time.monotonic() - started_at)
@@ -193,9 +199,8 @@ class Campaign:
             units_each = (
                 progress.units / progress.conversations if progress.conversations else UNITS_PER_CONVERSATION[protocol]
             )
-            last = progress.next + min(
-                CONVERSATIONS_PER_WORKER[protocol], int((wanted - progress.units) / units_each) + 25
-            )
+            conversations_needed = int((wanted - progress.units) / units_each) + 25
+            last = progress.next + min(CONVERSATIONS_PER_WORKER[protocol], conversations_needed)
             await self._run_worker(protocol, progress.next, last, facts)
             progress.next = last
             self._save()
@@ -210,6 +215,7 @@ class Campaign:
         )
         assert worker.stdin is not None
         assert worker.stdout is not None
+
         try:
             worker.stdin.write(json.dumps(facts).encode())
             worker.stdin.close()
@@ -220,6 +226,7 @@ class Campaign:
         finally:
             if worker.returncode is None:
                 worker.kill()
+
         if not line.get("finished"):
             raise RuntimeError(f"the worker exited with {worker.returncode} before it was done")
         self.protocols[protocol].add(line, time.monotonic() - started_at)
@@ -233,6 +240,7 @@ class Campaign:
             node = cluster.topology.nodes[run % len(cluster.topology.nodes)]
             folder = self.out / f"api-{run}"
             folder.mkdir(exist_ok=True)
+
             left = self.target.api_requests - self.api["requests"]
             # tests/e2e/security/test_openapi.py covers the boundary cases. Each watch takes two seconds, so only the
             # first run has watches.
@@ -244,6 +252,7 @@ class Campaign:
             options += ["--header", f"Authorization: Bearer {token}"]
             if self.target.tls:
                 options += ["--tls-verify", "false"]
+
             started_at = time.monotonic()
             result: FuzzResult = await asyncio.to_thread(
                 fuzz,
@@ -255,6 +264,7 @@ class Campaign:
                 timeout_ms=300,
                 config=config,
             )
+
             self.api["runs"] += 1
             self.api["requests"] += result.cases
             self.api["failures"] = result.failures[-4_000:]
@@ -313,7 +323,9 @@ class Campaign:
 def failures(summary: dict[str, Any]) -> list[str]:
     """Return the reasons why the run failed; none if it passed."""
     problems = [summary["problem"]] if summary["problem"] else []
-    load, increases = summary["load"], summary["counter_increases"]
+    load = summary["load"]
+    increases = summary["counter_increases"]
+
     for name, protocol in summary["protocols"].items():
         if protocol["anomaly_count"]:
             problems.append(
@@ -321,6 +333,7 @@ def failures(summary: dict[str, Any]) -> list[str]:
             )
     if summary["api"]["failures"]:
         problems.append("Schemathesis reported failures")
+
     if load["changes_unrequested"]:
         problems.append(f"{load['changes_unrequested']} unrequested changes: {load['examples'][:3]}")
     if load["acknowledged_and_lost"]:
@@ -329,6 +342,7 @@ def failures(summary: dict[str, Any]) -> list[str]:
         problems.append("there was no load")
     if load["longest_gap_s"] > GAP_S_MAX:
         problems.append(f"for {load['longest_gap_s']} s no write was acknowledged")
+
     for node, usage in summary["memory"].items():
         if usage["rss_mib_max"] > RSS_MIB_MAX:
             problems.append(f"{node} used {usage['rss_mib_max']} MiB")
@@ -359,6 +373,7 @@ async def _enable_auth(cluster: Cluster) -> dict[str, str]:
     """Enable auth. Return tokens for root and for one user per protocol, who may touch only its keys."""
     async with AsyncClient(cluster.endpoints, tls=cluster.tls) as client:
         await client.enable_auth(PASSWORD)
+
     tokens = {}
     async with AsyncClient(cluster.endpoints, user="root", password=PASSWORD, tls=cluster.tls) as client:
         everything = ("read", "write", "delete", "watch")
@@ -376,6 +391,7 @@ async def _enable_auth(cluster: Cluster) -> dict[str, str]:
                 await client.grant_permission(user, ("lease",), prefix=b"")
                 tokens[user], _ = await client.get_token(user, PASSWORD)
             await client.grant_permission(user, everything, start=start, end=end)
+
         await client.grant_permission("api", ("read", "watch"), prefix=b"")
         tokens["root"], _ = await client.get_token("root", PASSWORD)
     return tokens
@@ -401,12 +417,14 @@ async def _cluster_facts(cluster: Cluster, client: AsyncClient, tokens: dict[str
         node.name: json.loads((cluster.topology.data_dir(node.name) / "identity.json").read_text())["identity"]
         for node in nodes
     }
+
     tls: dict[str, Any] | None = None
     if (files := cluster.topology.tls) is not None:
         tls = {
             who: {"ca": str(files.ca), "cert": str(cert), "key": str(key)}
             for who, (cert, key) in (("client", files.client), ("stranger", files.node(UNKNOWN_PEER_PREFIX)))
         }
+
     return {
         "cluster_id": document["cluster_id"],
         "members": identities,
@@ -434,6 +452,7 @@ async def _convergence_problem(client: AsyncClient, last: dict[bytes, bytes | No
         if time.monotonic() > deadline:
             return f"the nodes hold different contents: {digests}"
         await asyncio.sleep(rng.uniform(0.1, 0.3))  # there is no event for "all nodes have applied the same entries"
+
     stored = {key: record.value async for key, record in client.scan(prefix=PREFIX)}
     if stored != last:
         differing = [key for key in stored.keys() | last.keys() if stored.get(key) != last.get(key)]

@@ -1,5 +1,7 @@
-"""Messages recorded between real nodes: writes at every level, batches, elections, a snapshot sent to a learner, and a
-handover. The cluster runs in virtual time, so the messages are the same each time."""
+"""Messages recorded between real nodes. The cluster runs in virtual time, so they are the same each time.
+
+They cover writes at every level, batches, elections, a snapshot sent to a learner, and a handover.
+"""
 
 from contextlib import suppress
 from functools import cache
@@ -44,12 +46,13 @@ def _run_scenario(cluster: SimCluster) -> None:
     assert leader is not None
     for number in range(40):
         value = b"%d" % number + b"v" * (number * 97 % 5000)
-        _call(
-            cluster, NODES[number % 3], _put(b"recorded/%d" % (number % 7), value, (QUORUM, ALL, ONE)[number // 3 % 3])
-        )
+        level = (QUORUM, ALL, ONE)[number // 3 % 3]
+        _call(cluster, NODES[number % 3], _put(b"recorded/%d" % (number % 7), value, level))
+
     ops = [put_item(b"b%d" % number, b"v" * 200) for number in range(50)]
     _call(cluster, others(leader)[0], lambda node: batch_of(node, ops, timeout_s=2.0))
     _call(cluster, others(leader)[1], lambda node: node.get(b"b1", level=QUORUM, timeout_s=2.0))
+
     # A follower that is behind the compacted log receives a snapshot; then the leadership moves.
     lagging = others(leader)[1]
     cluster.kill(lagging)

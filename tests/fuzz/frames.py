@@ -27,7 +27,11 @@ HARMLESS_CALLS: Final = frozenset({"clock", "read_index", "receipt", "inspect", 
 KNOWN_CALLS: Final = HARMLESS_CALLS | {"write", "writes", "intents", "handoff", "retire", "members"}
 FRAMES_MAX: Final = 16
 
-BAD, TRUNCATED, REFUSED, LATE, CLOSED = "bad", "truncated", "refused", "late", "closed"
+BAD = "bad"
+TRUNCATED = "truncated"
+REFUSED = "refused"
+LATE = "late"
+CLOSED = "closed"
 CLOSE_REASONS: Final = (BAD, TRUNCATED, REFUSED, LATE, CLOSED)
 
 
@@ -64,7 +68,13 @@ def frame(payload: bytes, flags: int = 0) -> bytes:
 def hello(facts: TargetInfo, rng: random.Random, **other: Any) -> framing.Hello:
     """A handshake message (Hello) that the node accepts, unless `other` overrides its fields."""
     greeting = framing.Hello(
-        1, facts.cluster_id, facts.stranger, "f" * 16, rng.randrange(1, 1 << 40), "", facts.address
+        protocol=1,
+        cluster_id=facts.cluster_id,
+        name=facts.stranger,
+        identity="f" * 16,
+        incarnation=rng.randrange(1, 1 << 40),
+        http="",
+        address=facts.address,
     )
     return msgspec.structs.replace(greeting, **other)
 
@@ -86,6 +96,7 @@ def predict_outcome(data: bytes, facts: TargetInfo) -> tuple[str, list[m.Message
     decoder = framing.FrameDecoder(limits.HANDSHAKE_BYTES_MAX)
     decoder.feed(data)
     received: list[m.Message] = []
+
     try:
         payload = decoder.next_payload()
         if payload is None:
@@ -95,6 +106,7 @@ def predict_outcome(data: bytes, facts: TargetInfo) -> tuple[str, list[m.Message
             return BAD, received
         if not _is_accepted(greeting, facts):
             return REFUSED, received
+
         decoder.frame_bytes_max = limits.FRAME_BYTES_MAX
         while (payload := decoder.next_payload()) is not None:
             received.append(framing.decode_message(payload))
@@ -121,9 +133,9 @@ class ConversationGenerator:
 
     def conversation(self, rng: random.Random) -> Conversation:
         """Generate a conversation of a random kind."""
-        kind = rng.choices((self._bad_greeting, self._after_hello), (1, 9))[0]
+        generate = rng.choices((self._bad_greeting, self._after_hello), (1, 9))[0]
         while True:
-            generated = kind(rng)
+            generated = generate(rng)
             if generated is not None:
                 return generated
 
@@ -134,6 +146,7 @@ class ConversationGenerator:
             return None
         if self._impersonates(data):
             return None
+
         # Sometimes stall after half a hello: the node must time out.
         hold = ends == TRUNCATED and not received and rng.random() < 0.002 and self._waits_for_hello(data)
         return Conversation(data, mutated, LATE if hold else ends, hold)
@@ -147,6 +160,7 @@ class ConversationGenerator:
             greeting = None if payload is None else framing.decode_greeting(payload)
         except m.BadMessage:
             return False
+
         if not isinstance(greeting, framing.Hello) or greeting.cluster_id != self._facts.cluster_id:
             return False
         if greeting.name in self._facts.members:
@@ -192,8 +206,8 @@ class ConversationGenerator:
             case 9:
                 data = framing.encode_greeting(framing.Refusal("go away")) + valid
             case _:
-                data = frame(_deeply_nested_call(rng), 0) if rng.random() < 0.5 else _compression_bomb(rng)
-        return self._conversation_if_safe(data, 1, rng)
+                data = frame(_deeply_nested_call(rng), flags=0) if rng.random() < 0.5 else _compression_bomb(rng)
+        return self._conversation_if_safe(data, mutated=1, rng=rng)
 
     # After the hello is accepted.
 
@@ -244,6 +258,7 @@ class ConversationGenerator:
             changed = msgspec.structs.replace(message, id=rng.getrandbits(40))
         else:
             changed = msgspec.structs.replace(message, term=rng.randrange(self._facts.min_term))
+
         array = list(to_array(changed))
         for _ in range(rng.randint(0, 2)):
             at = rng.randrange(1, len(array))
@@ -251,6 +266,7 @@ class ConversationGenerator:
                 array[at] = not array[at]
             elif isinstance(array[at], int) and not (at == 1 and not isinstance(message, m.Return)):
                 array[at] = rng.choice((0, 1, rng.getrandbits(31), (1 << 63) - 1))
+
         data = frame(msgpack.packb(array))
         try:
             decoded = framing.decode_message(msgpack.packb(array))
@@ -302,4 +318,4 @@ def _compression_bomb(rng: random.Random) -> bytes:
     packed = bytearray(_compressed_zeros(size))
     if rng.random() < 0.5:
         packed[6:14] = struct.pack("<Q", rng.choice((1, 1 << 30, 1 << 62, (1 << 64) - 1)))
-    return frame(bytes(packed), 1)
+    return frame(bytes(packed), flags=1)

@@ -46,16 +46,17 @@ def check_response(response: bytes) -> str | None:
         return check_http_response(response)
     if _INTERNAL_ERROR_TEXT in response:
         return f"the server failed: {response[-400:]!r}"
-    at = 0
-    while at + f.HEAD_BYTES <= len(response):
-        high, low, kind, _, stream = f.head_of(response, at)
+
+    offset = 0
+    while offset + f.HEAD_BYTES <= len(response):
+        high, low, kind, _, stream = f.head_of(response, offset)
         size = high << 8 | low
-        if size > f.FRAME_BYTES or kind not in _FRAME_TYPES or (not at and kind != f.SETTINGS):
-            return f"invalid frame at {at}: {response[at : at + 60]!r}"
-        payload = response[at + f.HEAD_BYTES : at + f.HEAD_BYTES + size]
+        if size > f.FRAME_BYTES or kind not in _FRAME_TYPES or (not offset and kind != f.SETTINGS):
+            return f"invalid frame at {offset}: {response[offset : offset + 60]!r}"
+        payload = response[offset + f.HEAD_BYTES : offset + f.HEAD_BYTES + size]
         if kind == f.RST_STREAM and payload == f.INTERNAL_ERROR.to_bytes(4, "big"):
             return f"stream {stream} was reset by a fault of the server"
-        at += f.HEAD_BYTES + size
+        offset += f.HEAD_BYTES + size
     return None
 
 
@@ -66,11 +67,12 @@ def http2(rng: random.Random, token: str) -> Script:
     opening = f.PREFACE + f.settings(settings)
     if rng.random() < 0.03:
         opening = damaged(rng, opening)
+
     disconnect_after_s = None if rng.random() < 0.3 else DISCONNECT_AFTER_S
     return Script(
         opening + b"".join(frames),
-        len(frames),
-        "answered",
+        units=len(frames),
+        ends="answered",
         disconnect_after_s=disconnect_after_s,
         check_response=check_response,
     )
@@ -94,6 +96,7 @@ def _message(rng: random.Random) -> tuple[str, list[Message]]:
         success=[RequestOp(request_put=put), RequestOp(request_range=read)],
         failure=[RequestOp(request_delete_range=delete)],
     )
+
     choices: tuple[tuple[str, list[Message]], ...] = (
         ("KV/Range", [read]),
         ("KV/Put", [put]),
@@ -113,19 +116,24 @@ def _request(rng: random.Random, stream: int, token: str, encoder: Encoder) -> l
     body = b"".join([b"\0" + each.ByteSize().to_bytes(4, "big") + each.SerializeToString() for each in messages])
     fields = [(":method", "POST"), (":scheme", "http"), (":path", f"/etcdserverpb.{name}"), (":authority", "here")]
     fields += [("content-type", "application/grpc"), ("te", "trailers"), ("token", token)]
+
     if rng.random() < 0.1:
         text = json.dumps({"key": base64.b64encode(ETCD_KEY).decode(), "range_end": "AA=="})
-        fields[2], fields[4], body = (":path", "/v3/kv/range"), ("content-type", "application/json"), text.encode()
+        fields[2] = (":path", "/v3/kv/range")
+        fields[4] = ("content-type", "application/json")
+        body = text.encode()
         fields[-1] = ("authorization", token)
     if rng.random() < 0.5:
         fields.append(("grpc-timeout", f"{rng.choice((0, 1, 300, 99_999_999))}{rng.choice('HMSmun')}"))
     if rng.random() < 0.1:
         fields.append((rng.choice(("x-long", "te", "grpc-encoding", ":path")), "v" * rng.choice((1, 5_000, 20_000))))
+
     block = encoder.encode(fields, huffman=rng.random() < 0.5)
     cut = rng.randrange(len(block)) if rng.random() < 0.2 else len(block)
     frames = [f.frame(f.HEADERS, 0 if cut < len(block) else f.END_HEADERS, stream, block[:cut][: f.FRAME_BYTES])]
     if cut < len(block):
         frames.append(f.frame(f.CONTINUATION, f.END_HEADERS, stream, block[cut:][: f.FRAME_BYTES]))
+
     parts = [body] if rng.random() < 0.7 else [body[: len(body) // 2], b"", body[len(body) // 2 :]]
     frames += [f.frame(f.DATA, 0, stream, part) for part in parts[:-1]]
     return [*frames, f.frame(f.DATA, f.END_STREAM if rng.random() < 0.95 else 0, stream, parts[-1])]
@@ -135,7 +143,7 @@ def _repeatable_request(rng: random.Random, token: str) -> list[bytes]:
     """The frames of a request whose headers do not depend on their position, so that it can be repeated."""
     encoder = Encoder()
     encoder.header_table_size = 0
-    return _request(rng, 1, token, encoder)
+    return _request(rng, stream=1, token=token, encoder=encoder)
 
 
 def _with_stream_id(frame: bytes, stream: int) -> bytes:
@@ -144,7 +152,8 @@ def _with_stream_id(frame: bytes, stream: int) -> bytes:
 
 
 def _requests(rng: random.Random, token: str) -> list[bytes]:
-    encoder, count = Encoder(), rng.choice((1, 2, 5, 20))
+    encoder = Encoder()
+    count = rng.choice((1, 2, 5, 20))
     return [frame for number in range(count) for frame in _request(rng, 2 * number + 1, token, encoder)]
 
 
@@ -159,6 +168,7 @@ def _damaged_frames(rng: random.Random, token: str) -> list[bytes]:
         _, _, kind, flags, stream = f.head_of(frames[at])
         payload = frames[at][f.HEAD_BYTES :]
         other = rng.randrange(len(frames))
+
         match rng.randrange(7):
             case 0 | 1:
                 frames[at] = f.frame(kind, flags, stream, damaged(rng, payload, [ETCD_KEY])[: f.FRAME_BYTES])
@@ -218,7 +228,7 @@ def _random_frames(rng: random.Random, _token: str) -> list[bytes]:
 
 def _flood(rng: random.Random, token: str) -> list[bytes]:
     """The same small input, thousands of times."""
-    opening = _request(rng, 1, token, Encoder())
+    opening = _request(rng, stream=1, token=token, encoder=Encoder())
     repeated = rng.choice(
         (
             [f.frame(f.PING, 0, 0, bytes(8))],
@@ -230,6 +240,7 @@ def _flood(rng: random.Random, token: str) -> list[bytes]:
             [f.frame(99, 0, 1, b"x")],
         )
     )
+
     count = rng.choice((500, 5_000, 20_000))
     if rng.random() < 0.3:  # requests that are cancelled at once
         cancelled = [*_repeatable_request(rng, token), f.rst_stream(1, f.CANCEL)]

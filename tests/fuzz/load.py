@@ -60,6 +60,7 @@ class Ledger:
             if not self.allowed(key) and not expired:
                 self._record_unrequested(event, "no write to this key is allowed in this phase")
             return
+
         value = event.value
         self.last[key] = value
         if value is None:
@@ -105,7 +106,8 @@ class Load:
     async def phase(self, name: str, allowed: KeyPredicate) -> None:
         """Wait until all earlier changes are seen, then begin phase `name`, in which the `allowed` keys may change."""
         await self._barrier()
-        self.ledger.phase, self.ledger.allowed = name, allowed
+        self.ledger.phase = name
+        self.ledger.allowed = allowed
 
     async def stop(self) -> None:
         """Stop writing, and wait until the watch has seen all changes."""
@@ -127,6 +129,7 @@ class Load:
         async with self._client(self._endpoints) as client:
             await client.put(BARRIER_KEY, value, level="all", timeout_s=WATCH_WAIT_S_MAX)
         self.ledger.acknowledged.add(value)
+
         async with asyncio.timeout(WATCH_WAIT_S_MAX), self._barrier_seen:
             await self._barrier_seen.wait_for(lambda: value in self.ledger.seen)
 
@@ -151,6 +154,7 @@ class Load:
                 key = PREFIX + b"%d" % rng.randrange(KEYS)
                 ledger.requested.add(value)
                 level = rng.choices(("quorum", "all", "one"), (8, 1, 1))[0]
+
                 try:
                     await client.put(key, value, level=level)
                 except (KvError, LocalError) as error:

@@ -66,6 +66,7 @@ class NodeMonitor:
                 raise NodeDied(f"{name} has exited; the end of its log: {self._cluster.log_tail(name)}")
             sample[name] = round(rss_mib(process.pid), 1)
             sample[f"{name} files"] = len(list(Path(f"/proc/{process.pid}/fd").iterdir()))
+
             started = time.monotonic()
             try:
                 self.get(name, "/livez")
@@ -83,17 +84,19 @@ class NodeMonitor:
 
     def counters(self) -> dict[str, float]:
         """Return each of COUNTERS, summed over all nodes."""
-        found = dict.fromkeys(COUNTERS, 0.0)
+        totals = dict.fromkeys(COUNTERS, 0.0)
         for name in self._cluster.topology.names:
             samples = read(self.get(name, "/metrics").decode())
             for metric in COUNTERS:
-                found[metric] += samples.total(metric) or 0.0
-        return found
+                totals[metric] += samples.total(metric) or 0.0
+        return totals
 
     def memory(self) -> dict[str, Any]:
         """Return each node's resident memory (first, middle, last and maximum sample) and its number of open files."""
         names = self._cluster.topology.names
-        first, middle, last = self.samples[0], self.samples[len(self.samples) // 2], self.samples[-1]
+        first = self.samples[0]
+        middle = self.samples[len(self.samples) // 2]
+        last = self.samples[-1]
         return {
             name: {
                 "rss_mib_first": first[name],
@@ -108,7 +111,7 @@ class NodeMonitor:
 
     def unexpected_log_lines(self) -> dict[str, list[str]]:
         """Return the first few log lines of each node that match UNEXPECTED_LOG_LINE."""
-        found: dict[str, list[str]] = {}
+        lines_by_node: dict[str, list[str]] = {}
         for name in self._cluster.topology.names:
             with self._cluster.topology.log_path(name).open("rb") as log:
                 lines = [
@@ -117,8 +120,8 @@ class NodeMonitor:
                     if UNEXPECTED_LOG_LINE.search(line) and not EXPECTED_ALARM.search(line)
                 ]
             if lines:
-                found[name] = [f"{len(lines)} lines", *lines[:3]]
-        return found
+                lines_by_node[name] = [f"{len(lines)} lines", *lines[:3]]
+        return lines_by_node
 
     def log_bytes(self) -> int:
         """The total log size of all nodes."""

@@ -27,13 +27,13 @@ EDGE_CASE_BYTES = (
 
 def atom_spans(data: bytes, atoms: Sequence[bytes]) -> list[Span]:
     """Return the positions of `atoms` in `data`."""
-    found: list[Span] = []
+    spans: list[Span] = []
     for atom in atoms:
         at = data.find(atom)
         while atom and at >= 0:
-            found.append((at, at + len(atom)))
+            spans.append((at, at + len(atom)))
             at = data.find(atom, at + 1)
-    return sorted(found)
+    return sorted(spans)
 
 
 def damaged(rng: random.Random, data: bytes, atoms: Sequence[bytes] = (), times: int | None = None) -> bytes:
@@ -48,10 +48,10 @@ def _mutate_once(rng: random.Random, data: bytes, protected: Sequence[Span]) -> 
     for start, end in protected:
         if start < at < end:
             at = rng.choice((start, end))
-    next_protected = next(
-        (start for start, _ in protected if start >= at), len(data)
-    )  # up to here bytes may be changed or cut
+    # Up to this position, bytes may be changed or cut.
+    next_protected = next((start for start, _ in protected if start >= at), len(data))
     free = next_protected - at
+
     match rng.randrange(7):
         case 0 if free:
             return data[:at] + bytes((data[at] ^ 1 << rng.randrange(8),)) + data[at + 1 :]

@@ -50,6 +50,7 @@ class PeerPortFuzzer:
         """Listen at the address that the fuzzer's peers advertise."""
         self._server = await asyncio.start_server(self._answer_dial_back, "127.0.0.1", 0)
         port = self._server.sockets[0].getsockname()[1]
+
         facts = self.facts
         for stranger in (f"{facts['stranger']}-{number}" for number in range(facts["strangers"])):
             for name, peer_port in facts["peer_ports"].items():
@@ -71,11 +72,12 @@ class PeerPortFuzzer:
             generated = generator.conversation(rng)
             conversation = Script(
                 generated.data,
-                generated.mutated,
-                generated.ends,
-                generated.hold,
-                generated.ends in (TRUNCATED, CLOSED, REFUSED),
+                units=generated.mutated,
+                ends=generated.ends,
+                hold=generated.hold,
+                closes=generated.ends in (TRUNCATED, CLOSED, REFUSED),
             )
+
             late = generated.ends == LATE
             started_at = time.monotonic()
             await run_script(conversation, port, number, stats, self.context)
@@ -86,21 +88,22 @@ class PeerPortFuzzer:
 
     async def _answer_dial_back(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Answer a node's connection with a damaged hello."""
-        rng, valid = self._rng, self._hello
+        rng = self._rng
+        valid = self._hello
         try:
             async with asyncio.timeout(5):
                 await reader.read(4_096)
             kind = rng.randrange(4)
             self.dial_backs += 1
-            writer.write(
-                damaged(rng, valid)
-                if kind == 0
-                else frame(damaged(rng, valid[9:]))
-                if kind == 1
-                else valid[: rng.randrange(len(valid))]
-                if kind == 2
-                else rng.randbytes(rng.randrange(200))
-            )
+            if kind == 0:
+                answer = damaged(rng, valid)
+            elif kind == 1:
+                answer = frame(damaged(rng, valid[9:]))
+            elif kind == 2:
+                answer = valid[: rng.randrange(len(valid))]
+            else:
+                answer = rng.randbytes(rng.randrange(200))
+            writer.write(answer)
             await writer.drain()
         except (OSError, TimeoutError, BadMessage):
             pass
@@ -125,9 +128,8 @@ class ClientPortFuzzer:
         """Run conversation `number`."""
         conversation = self._make(rng, self._token)
         if self._context is not None and conversation.disconnect_after_s is None:
-            conversation = dataclasses.replace(
-                conversation, disconnect_after_s=requests.DISCONNECT_AFTER_S
-            )  # TLS has no half-close, so the node would wait for more
+            # TLS has no half-close, so the node would wait for more.
+            conversation = dataclasses.replace(conversation, disconnect_after_s=requests.DISCONNECT_AFTER_S)
         await run_script(conversation, self._ports[number % len(self._ports)], number, stats, self._context)
 
 
@@ -171,6 +173,7 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--last", type=int, required=True)
     options = parser.parse_args()
+
     stats = uvloop.run(run(options.protocol, options.seed, options.first, options.last, json.load(sys.stdin)))
     return 1 if stats.anomalies else 0
 

@@ -41,10 +41,12 @@ class Results:
 
 def quickest_first(tests: Iterable[TimedTest], budget_s: float) -> list[TimedTest]:
     """The quickest tests until `budget_s` is used up. Files share it equally, so that one cannot crowd out the rest."""
-    spent_s, ranks = defaultdict(float), {}
+    spent_s = defaultdict(float)
+    ranks = {}
     for test in sorted(tests, key=lambda test: test.seconds):
         spent_s[test.item.path] += test.seconds
         ranks[test] = spent_s[test.item.path]
+
     chosen = []
     for test in sorted(ranks, key=ranks.get):
         if budget_s <= 0:
@@ -79,6 +81,7 @@ class Campaign:
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
         if session.testsfailed:
             raise session.Interrupted("errors during collection")
+
         for path in {mutant.path for mutant in self.all_mutants}:
             importlib.import_module(_module_name(path))
         by_path = defaultdict(list)
@@ -86,6 +89,7 @@ class Campaign:
             by_path[item.path].append(item)
         files = {hashlib.sha256(path.read_bytes()).hexdigest(): items for path, items in by_path.items()}
         self._run(partial(self._measure, name, items) for name, items in files.items() if name not in self.coverage)
+
         if missing := sum(name not in self.coverage for name in files):
             print(f"The coverage of {missing} of {len(files)} test files is still to be measured.")
         else:
@@ -125,8 +129,10 @@ class Campaign:
                 running.pop(wait(running)[0]).join()
             if time.monotonic() >= self.deadline:
                 break
+
             process = multiprocessing.get_context("fork").Process(target=step)
             process.start()
             running[process.sentinel] = process
+
         for process in running.values():
             process.join()

@@ -115,7 +115,8 @@ def _nodes_in_functions(scope: ast.Module | ast.ClassDef, prefix: str = "") -> I
 def mutants_of(path: Path) -> Iterator[Mutant]:
     """Every mutant of the functions in the module at `path`."""
     source = path.read_text(encoding="utf-8")
-    lines, seen = source.splitlines(), Counter[str]()
+    lines = source.splitlines()
+    seen = Counter[str]()
     for function, node in _nodes_in_functions(ast.parse(source)):
         for original, replacement in _changes(node):
             line = f"{path} {function} {lines[original.lineno - 1].strip()}"
@@ -169,9 +170,11 @@ def all_functions() -> list[FunctionType]:
 
 def plant(mutant: Mutant, functions: Iterable[FunctionType]) -> None:
     """Replace the code of the affected ones among its module's `functions`, so that every reference sees the bug."""
-    source, filename = mutant.path.read_text(encoding="utf-8"), str(mutant.path.absolute())
+    source = mutant.path.read_text(encoding="utf-8")
+    filename = str(mutant.path.absolute())
     mutated = ast.fix_missing_locations(_Replacer(mutant).visit(ast.parse(source)))
     replacements = dict(_code_pairs(compile(source, filename, "exec"), compile(mutated, filename, "exec")))
+
     affected = [each for each in functions if each.__code__ in replacements]
     assert affected or not replacements, f"{mutant.path} is not imported, or has changed since"
     for function in affected:

@@ -22,7 +22,8 @@ from tests.mutation.mutants import Mutant
 
 MEMORY_BYTES_MAX = 4 << 30  # a mutant may allocate without end
 # A test hangs if it takes this much longer than it did while its coverage was measured.
-HANG_FACTOR, HANG_S = 3, 3.0
+HANG_FACTOR = 3
+HANG_S = 3.0
 CONFIRMATION_FACTOR = 4  # a failure is confirmed with this much more time
 
 
@@ -34,7 +35,8 @@ class TimedTest(NamedTuple):
 def _in_child(work: Callable[[], Iterator[Any]]) -> list[Any]:
     """What `work` yields in a forked process, until it ends or is killed. Raises RuntimeError if `work` raises."""
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch:
-        results, error = Path(scratch, "results"), Path(scratch, "error")
+        results = Path(scratch, "results")
+        error = Path(scratch, "error")
         pid = os.fork()
         if pid == 0:
             try:
@@ -46,11 +48,13 @@ def _in_child(work: Callable[[], Iterator[Any]]) -> list[Any]:
                 error.write_text(traceback.format_exc(), encoding="utf-8")
             finally:
                 os._exit(0)
+
         try:
             os.waitpid(pid, 0)
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(pid, signal.SIGKILL)  # servers that its tests have left running
+
         if error.exists():
             raise RuntimeError(error.read_text(encoding="utf-8"))
         return [json.loads(line) for line in results.read_text(encoding="utf-8").splitlines()]
@@ -82,6 +86,7 @@ def measure_coverage(items: Sequence[pytest.Item], mutants: Sequence[Mutant]) ->
                 started = time.monotonic()
                 if _passes(item, following):
                     seconds[item.nodeid] = time.monotonic() - started
+
         data = tracer.get_data()
         tests_by_line = {path: data.contexts_by_lineno(file) for path, file in files.items()}
         covered = defaultdict(set)

@@ -66,6 +66,7 @@ def _signature(name: str, function: Any) -> str:
         for each, default in zip(positional, defaults, strict=True)
         if each.arg not in ("self", "cls")
     ]
+
     if arguments.vararg:
         parameters.append(_parameter(f"*{arguments.vararg.arg}", arguments.vararg.annotation, None))
     elif arguments.kwonlyargs:
@@ -74,6 +75,7 @@ def _signature(name: str, function: Any) -> str:
         parameters.append(_parameter(each.arg, each.annotation, default))
     if arguments.kwarg:
         parameters.append(_parameter(f"**{arguments.kwarg.arg}", arguments.kwarg.annotation, None))
+
     result = "" if node.name == "__init__" else f" -> {_annotation(node.returns)}"
     if "flattened" in map(ast.unparse, node.decorator_list):
         result = re.sub(r"Sequence\[(.*)\]\]", r"\1]", result)
@@ -95,6 +97,7 @@ def _members(cls: type) -> Iterator[str]:
             continue
         if function.__code__.co_name != name:  # a blocking wrapper
             function = getattr(getattr(client, f"Async{cls.__name__}"), name)
+
         yield f"### {cls.__name__}.{name}"
         if isinstance(member, property):
             yield f"Property: `{_annotation(_definition(function).returns)}`."

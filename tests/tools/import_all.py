@@ -33,7 +33,8 @@ def defined_members(module: ModuleType) -> Iterator[object]:
 
 
 def main() -> int:
-    names, failures = list(module_names()), 0
+    names = list(module_names())
+    failures = 0
     for name in names:
         current: object = name
         try:
@@ -42,6 +43,7 @@ def main() -> int:
         except Exception as error:
             failures += 1
             print(f"{name}: {getattr(current, '__qualname__', 'import')}: {error!r}")
+
     print(f"{len(names) - failures} of {len(names)} modules imported")
     return 1 if failures else 0
 

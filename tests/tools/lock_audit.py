@@ -23,7 +23,9 @@ from typing import Any, NamedTuple
 
 ROOT = Path(__file__).resolve().parents[2]
 LOCKS = ("requirements.lock", "requirements-image.lock", "requirements-dev.lock")
-OK, FOUND, INCOMPLETE = 0, 1, 3
+OK = 0
+FOUND = 1
+INCOMPLETE = 3
 RESPONSE_S_MAX = 20.0
 RESPONSE_BYTES_MAX = 64 << 20
 # After this many consecutive failures, the remaining versions are skipped.
@@ -54,7 +56,9 @@ class Audit:
     @property
     def exit_code(self) -> int:
         """FOUND, INCOMPLETE or OK."""
-        return FOUND if self.advisories else INCOMPLETE if self.skipped or not self.audited else OK
+        if self.advisories:
+            return FOUND
+        return INCOMPLETE if self.skipped or not self.audited else OK
 
     def lines(self) -> list[str]:
         """The report: the advisories, and how many versions were audited or skipped."""
@@ -82,15 +86,16 @@ def advisories(document: Any) -> list[str]:
     """The advisories in a release's JSON document. Raises NotAudited if the document is malformed."""
     if not isinstance(document, dict) or not isinstance(document.get("vulnerabilities"), list):
         raise NotAudited("the index tells no vulnerabilities")
+
     found = []
-    for each in document["vulnerabilities"]:
-        if each.get("withdrawn"):
+    for advisory in document["vulnerabilities"]:
+        if advisory.get("withdrawn"):
             continue
-        names = " ".join([str(each.get("id")), *map(str, each.get("aliases") or [])])
-        fixed = ", ".join(map(str, each.get("fixed_in") or [])) or "no version"
-        found.append(
-            f"{names}: {' '.join(str(each.get('summary') or each.get('details')).split())[:200]} (fixed: {fixed})"
-        )
+        names = " ".join([str(advisory.get("id")), *map(str, advisory.get("aliases") or [])])
+        fixed = ", ".join(map(str, advisory.get("fixed_in") or [])) or "no version"
+        summary = " ".join(str(advisory.get("summary") or advisory.get("details")).split())
+        found.append(f"{names}: {summary[:200]} (fixed: {fixed})")
+
     info = document.get("info") or {}
     if info.get("yanked"):
         found.append(f"withdrawn from the index: {info.get('yanked_reason') or 'no reason is given'}")
@@ -105,12 +110,14 @@ def audit(locked: list[Pin], fetch: Callable[[Pin], Any]) -> Audit:
         if len(failures) >= FAILURES_MAX:
             result.skipped[pin] = f"the index does not answer such questions ({failures[-1]})"
             continue
+
         try:
             found = advisories(fetch(pin))
         except NotAudited as error:
             result.skipped[pin] = str(error)
             failures.append(str(error))
             continue
+
         failures.clear()
         result.audited.append(pin)
         if found:

@@ -70,6 +70,7 @@ def adapt(page: Path) -> tuple[str, set[Path]]:
         if match["language"]:
             title = f' title="{match["rest"]}"' if re.fullmatch(r"\w+\.\w+", match["rest"]) else ""
             return f"```{match['language']}{title}\n{match['code']}```"
+
         path, separator, anchor = match["target"].partition("#")
         target = (page.parent / path).resolve() if path else page
         if target.is_dir():
@@ -82,7 +83,8 @@ def adapt(page: Path) -> tuple[str, set[Path]]:
 
 def copy_sources(directory: Path) -> None:
     """Copy the index, and every file that can be reached from it, to `directory`."""
-    waiting, seen = [DOCS / "index.md"], {DOCS / "index.md"}
+    waiting = [DOCS / "index.md"]
+    seen = {DOCS / "index.md"}
     while waiting:
         file = waiting.pop()
         copy = directory / site_path(file)

@@ -64,11 +64,12 @@ def save(tab: Any, height: int, path: Path) -> None:
 
 def main(directory: Path) -> None:
     with tempfile.TemporaryDirectory() as folder, sync_playwright() as playwright:
-        cluster = bring_up(Path(folder, "cluster"), 3)
+        cluster = bring_up(Path(folder, "cluster"), nodes=3)
         try:
             browser = playwright.chromium.launch(executable_path=CHROMIUM, args=[*SANDBOX, "--disable-lcd-text"])
             leader = cluster.topology.node(cluster.wait_leader())
             page = MonitoredPage(browser, leader.http, width=WIDTH)
+
             with Client(leader.http, timeout_s=60) as kv:
                 fill(kv)
                 cluster.kill("n2" if leader.name == "n3" else "n3")

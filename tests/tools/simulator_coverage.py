@@ -34,13 +34,13 @@ class _Goal(NamedTuple):
 
 _GOALS: Final = (
     # About 2.5% of these branches need a broken safety rule or a malformed message, which no passing run has.
-    _Goal(("raft/",), 95, floor=93),
-    _Goal(("node/",), 85),
-    _Goal(("node/recovery/",), 75),
-    _Goal(("state/",), 80),
-    _Goal(("storage/",), 75),
-    _Goal(("auth/", "service/"), 60),
-    _Goal(("redis/",), 80, "lines", without=("redis/commands/", "redis/lua/", "redis/client.py")),
+    _Goal(("raft/",), percent=95, floor=93),
+    _Goal(("node/",), percent=85),
+    _Goal(("node/recovery/",), percent=75),
+    _Goal(("state/",), percent=80),
+    _Goal(("storage/",), percent=75),
+    _Goal(("auth/", "service/"), percent=60),
+    _Goal(("redis/",), percent=80, unit="lines", without=("redis/commands/", "redis/lua/", "redis/client.py")),
 )
 _FOLDERS: Final = tuple(folder for goal in _GOALS for folder in goal.folders)
 
@@ -52,7 +52,8 @@ def _coverage(paths: Sequence[str]) -> Coverage:
 
 def _measure(runs: list[tuple[int, bool]], paths: Sequence[str]) -> tuple[dict[str, Any], list[str]]:
     """The arcs that `runs` execute, by file, and their failures. Needs a process that has not imported the store."""
-    coverage, failures = _coverage(paths), []
+    coverage = _coverage(paths)
+    failures = []
     with coverage.collect():
         from kvjepsen.simulator.campaigns import campaign, replay_command
 
@@ -60,6 +61,7 @@ def _measure(runs: list[tuple[int, bool]], paths: Sequence[str]) -> tuple[dict[s
             (result,) = campaign([seed], members=members)
             if result.problem:
                 failures.append(f"{replay_command(seed, members=members)}: {result.problem}")
+
     data = coverage.get_data()
     return {name: data.arcs(name) or [] for name in data.measured_files()}, failures
 
@@ -108,18 +110,22 @@ def main() -> int:
     parser.add_argument("--lines", action="store_true", help="also list the missed branches by their lines")
     parser.add_argument("paths", nargs="*", metavar="PATH", help="measure only this, such as raft/ or node/node.py")
     options = parser.parse_args()
+
     if options.only:
         runs = [(int(seed), True) for seed in options.only.split(",")]
     else:
         runs = [(options.seed + number, number < options.seeds * 3 / 5) for number in range(options.seeds)]
     paths = tuple(options.paths) or _FOLDERS
-    coverage, failures = _coverage(paths), list[str]()
+    coverage = _coverage(paths)
+    failures = list[str]()
+
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(options.jobs, mp_context=context, max_tasks_per_child=1) as pool:
         for job in [pool.submit(_measure, runs[first :: options.jobs], paths) for first in range(options.jobs)]:
             arcs, failed = job.result()
             coverage.get_data().add_arcs(arcs)
             failures += failed
+
     modules = _modules(coverage, paths)
     for path, module in sorted(modules.items()):
         _print_gaps(path, module, lines=options.lines)
