@@ -148,7 +148,7 @@ def main() -> int:
     for workload, addresses in itertools.product(options.workloads, options.addresses):
         with (
             tempfile.TemporaryDirectory(prefix="kv-burst-") as directory,
-            nodes.running_cluster(Path(directory) / "cluster", 3) as cluster,
+            nodes.running_cluster(Path(directory) / "cluster", size=3) as cluster,
             asyncio.Runner(loop_factory=_ServiceLoop) as runner,
         ):
             results.append(runner.run(measure(cluster.endpoints, workload, addresses, options.seconds)))

@@ -124,7 +124,8 @@ def counting() -> Iterator[Counter[CodeType]]:
         code = frame.f_code
         if not code.co_filename.startswith(PACKAGE) or code.co_filename.startswith(simulator):
             return None
-        frame.f_trace_opcodes, frame.f_trace_lines = True, False
+        frame.f_trace_opcodes = True
+        frame.f_trace_lines = False
         return tracers.setdefault(code, _Tracer()).on_event
 
     gc.disable()  # finalizers would run at arbitrary points
@@ -148,7 +149,7 @@ class _Tracer:
 
 def _open_session(cluster: CountedCluster) -> Iterator[str]:
     """The values of KV-Session for consecutive writes in a new session."""
-    (connection,) = cluster.connect("http", 1)
+    (connection,) = cluster.connect("http", count=1)
     cluster.exchange([connection], [[_http("POST /v1/sessions", cluster.token, "Content-Length: 0")]], SUCCESS["http"])
     session = json.loads(connection.received.partition(b"\r\n\r\n")[2])["session"]
     return (f"{session}/{sequence}/{sequence}" for sequence in itertools.count(1))
@@ -178,10 +179,12 @@ def _measure_load(cluster: CountedCluster, load: Load) -> Counter[str]:
     run(WARM_UP_ROUNDS)
     with counting() as counts:
         run(rounds)
+
     by_name = Counter({TOTAL: counts.total()})
     for code, count in counts.items():
         by_name[f"{code.co_filename.removeprefix(PACKAGE)}:{code.co_qualname}"] += count
-    return +Counter({name: round(count / (rounds * per_round)) for name, count in by_name.items()})
+    per_request = Counter({name: round(count / (rounds * per_round)) for name, count in by_name.items()})
+    return +per_request  # without the functions that round to zero
 
 
 def measure() -> Costs:
@@ -214,14 +217,14 @@ def read_costs(path: Path) -> Costs:
 
 def deviations(costs: Costs, expected: Costs) -> list[str]:
     """Describe each load whose total is outside the tolerance, with the functions that changed most."""
-    found = []
+    descriptions = []
     for load, cost in costs.items():
         before = expected.get(load, Counter())
         if abs(cost[TOTAL] - before[TOTAL]) > TOLERANCE * before[TOTAL]:
             changed = cost - before if cost[TOTAL] > before[TOTAL] else before - cost
             lines = [f"{cost[name] - before[name]:+8,} {name}" for name, _ in changed.most_common(10)]
-            found.append("\n".join([f"{load}: {before[TOTAL]:,} -> {cost[TOTAL]:,}", *lines]))
-    return found
+            descriptions.append("\n".join([f"{load}: {before[TOTAL]:,} -> {cost[TOTAL]:,}", *lines]))
+    return descriptions
 
 
 def main() -> int:
@@ -232,14 +235,17 @@ def main() -> int:
     options = parser.parse_args()
     if options.file == GOLDEN and sys.version_info[:2] != GOLDEN_PYTHON:
         parser.error("the golden file is for Python {}.{}; name another with --file".format(*GOLDEN_PYTHON))
+
     silence_logs()
     costs = measure()
     expected = read_costs(options.file) if options.file.exists() else {}
+
     rows = [(load, f"{cost[TOTAL]:,}", f"{expected.get(load, Counter())[TOTAL]:,}") for load, cost in costs.items()]
     print(markdown.table(("load", "bytecodes per request", "expected"), rows))
     for load, cost in costs.items():
         if load.endswith(f" {options.top}"):
             print(f"\n{load}", *(f"{count:8,} {name}" for name, count in cost.most_common(50)), sep="\n")
+
     if options.write:
         write_costs(costs, options.file)
         return 0

@@ -67,8 +67,10 @@ class Checkout:
 
     def many_clients(self, method: str, *, at_follower: bool = False) -> Sample:
         """Measure 64 concurrent clients that send HTTP requests with `method`."""
-        workload, requests = WORKLOADS[f"{method.lower()}-64"], wrk.write_key_requests(self._directory, method)
+        workload = WORKLOADS[f"{method.lower()}-64"]
+        requests = wrk.write_key_requests(self._directory, method)
         node = self._follower if at_follower else self._leader
+
         meter = Meter(self._pids)
         result = wrk.run(workload, nodes.http_address(node), method, requests, SECONDS_PER_TURN)
         if result.errors:
@@ -117,7 +119,8 @@ def _cells(ours: list[float | None], theirs: list[float | None]) -> list[str]:
 
 
 def _row(title: str, ours: list[Sample], theirs: list[Sample]) -> list[str]:
-    (our_cpu, our_p50), (their_cpu, their_p50) = zip(*ours, strict=True), zip(*theirs, strict=True)
+    our_cpu, our_p50 = zip(*ours, strict=True)
+    their_cpu, their_p50 = zip(*theirs, strict=True)
     return [title, *_cells(our_cpu, their_cpu), *_cells(our_p50, their_p50)]
 
 
@@ -127,21 +130,24 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--only", default="", help="run the loads whose title contains this text")
     options = parser.parse_args()
+
     loads = {title: load for title, load in LOADS.items() if options.only in title}
     samples: dict[tuple[str, int], list[Sample]] = defaultdict(list)
     with tempfile.TemporaryDirectory(prefix="kv-bench-") as directory, ExitStack() as stack:
         checkouts = []
         for side, program in enumerate((PROGRAM, str(options.other.absolute()))):
-            cluster = nodes.running_cluster(Path(directory) / str(side), 3, redis=True, program=program)
+            cluster = nodes.running_cluster(Path(directory) / str(side), size=3, redis=True, program=program)
             checkouts.append(Checkout(stack.enter_context(cluster)))
             for load in loads.values():
                 load(checkouts[side])  # warm-up
+
         for number in range(options.rounds):
             print(f"round {number + 1} of {options.rounds}", file=sys.stderr)
             for title, load in loads.items():
                 for turn in range(TURNS_PER_ROUND):
                     for side in (1, 0) if turn % 2 else (0, 1):
                         samples[title, side].append(load(checkouts[side]))
+
     header = ["", "CPU of all nodes, us", "other", "ratio", "p50, us", "other", "ratio"]
     print(markdown.caption(options.rounds), end="\n\n")
     print(markdown.table(header, [_row(title, samples[title, 0], samples[title, 1]) for title in loads]))

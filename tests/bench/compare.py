@@ -72,9 +72,11 @@ def main() -> int:
     if earlier is not None and earlier["seconds"] != options.seconds:
         _log(f"{options.out} has results of another duration; use --seconds {earlier['seconds']}")
         return 2
+
     if not options.only_report and not _is_complete(store, options):
         with tempfile.TemporaryDirectory(prefix="kv-compare-", dir=options.data) as directory:
             _run(store, options, Path(directory))
+
     description = store.description()
     if description is None:
         _log("nothing has been measured yet")
@@ -102,12 +104,14 @@ def _run(store: RowStore, options: argparse.Namespace, directory: Path) -> None:
     drivers: dict[str, Driver] = {}
     skipped: dict[str, str] = {}
     start_number = store.start_count() + 1
+
     with ExitStack() as stack:
         for name in options.systems:
             system = SYSTEMS[name]
             try:
                 if system.cluster not in clusters:
-                    clusters[system.cluster] = cluster = CLUSTERS[system.cluster](directory)
+                    cluster = CLUSTERS[system.cluster](directory)
+                    clusters[system.cluster] = cluster
                     stack.callback(cluster.stop)
                     idle_rows[system.cluster] = measure.idle_usage(start_number, name, cluster)
                 cluster = clusters[system.cluster]
@@ -121,6 +125,7 @@ def _run(store: RowStore, options: argparse.Namespace, directory: Path) -> None:
             except (NotAvailable, OSError) as error:
                 skipped[name] = str(error)
                 _log(f"{name}: skipped: {error}")
+
         _save_description(store, options, clusters, drivers, skipped)
         _run_rounds(store, options, clusters, drivers)
 
@@ -139,9 +144,12 @@ def _run_rounds(
         for name in names[number % len(names) :] + names[: number % len(names)]
         if workload in drivers[name].workloads and not store.has(number, name, workload)
     ]
-    for name in names if options.warm and missing else []:
-        for workload in drivers[name].workloads.intersection(WARMUP_WORKLOADS):
-            run(0, workload, name, options.warm)
+
+    if options.warm and missing:
+        for name in names:
+            for workload in drivers[name].workloads.intersection(WARMUP_WORKLOADS):
+                run(0, workload, name, options.warm)
+
     started = time.monotonic()
     for count, (number, workload, name) in enumerate(missing, 1):
         row = run(number, workload, name, options.seconds)

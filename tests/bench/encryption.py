@@ -51,13 +51,15 @@ def measure_journals(disk: Disk, directory: Path, rounds: int, entries: int, siz
     }
     durations_s: dict[str, list[float]] = {name: [] for name in journals}
     command = random.Random(2).randbytes(size)
+
     for _ in range(rounds):
         for name, journal in journals.items():
             started = time.perf_counter()
             for _ in range(entries):
-                journal.append(command, journal.entries[-1][1] + 1, 1)
+                journal.append(command, journal.entries[-1][1] + 1, term=1)
             journal.sync()
             durations_s[name].append(time.perf_counter() - started)
+
     for journal in journals.values():
         journal.close()
     return {name: statistics.median(seconds) for name, seconds in durations_s.items()}
@@ -70,7 +72,7 @@ def measure_snapshots(directory: Path, frames: int) -> dict[str, tuple[float, fl
     for name, vault in _vaults().items():
         store = SnapshotStore(OsDisk(), str(directory / f"snapshots-{name}"), vault)
         started = time.perf_counter()
-        writer = store.writer(1, 1, Configuration(0, ()))
+        writer = store.writer(index=1, term=1, configuration=Configuration(index=0, members=()))
         for _ in range(frames):
             writer.add(frame)
         info = writer.commit()
@@ -86,6 +88,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=500)
     parser.add_argument("--frames", type=int, default=128, help="size of the snapshot in MiB")
     options = parser.parse_args()
+
     rows = []
     with tempfile.TemporaryDirectory(dir=options.directory) as directory:
         for entries, size in ((1, 200), (64, 200), (1, 64 << 10), (64, 16 << 10)):
@@ -94,6 +97,7 @@ def main() -> None:
                 title = f"{entries} entries of {size:,} bytes, {mode}, us"
                 rows.append(_row(title, 1e6 * seconds["plain"], 1e6 * seconds["encrypted"]))
         by_vault = measure_snapshots(Path(directory), options.frames)
+
     for action, plain_s, encrypted_s in zip(("write", "check"), by_vault["plain"], by_vault["encrypted"], strict=True):
         rows.append(_row(f"{action} a snapshot of {options.frames} MiB, ms", 1e3 * plain_s, 1e3 * encrypted_s))
     print(markdown.table(["", "plain", "encrypted", "difference"], rows))

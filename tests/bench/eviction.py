@@ -55,18 +55,21 @@ def main() -> None:
         "--shares", type=float, nargs="+", default=(0.02, 0.1), help="the bound, as a part of all values"
     )
     options = parser.parse_args()
+
     with (
         tempfile.TemporaryDirectory() as name,
         ExitStack() as stack,
-        nodes.running_cluster(Path(name) / "cluster", 3, timeout_s=120, redis=True) as cluster,
+        nodes.running_cluster(Path(name) / "cluster", size=3, timeout_s=120, redis=True) as cluster,
         Client(cluster.topology.endpoints) as admin,
     ):
         server = RedisServer(Path(name))
         stack.callback(server.stop)
         follower = next(node for node in cluster.topology.nodes if node.name != admin.cluster().leader)
-        ours, theirs = caches = [Redis.from_url(f"redis://{each}/1") for each in (follower.redis, server.addresses[0])]
+        caches = [Redis.from_url(f"redis://{address}/1") for address in (follower.redis, server.addresses[0])]
+        ours, theirs = caches
         admin.change_setting("db1_evict", 1)
         theirs.config_set("maxmemory-policy", "volatile-lru", "appendonly", "no")
+
         print("| exponent | bound, MB | kvstore: hits | keys | Redis: hits | keys |\n|---:|---:|---:|---:|---:|---:|")
         for exponent, share in product(options.exponents, options.shares):
             bound = int(share * options.keys * options.value_bytes)
@@ -74,6 +77,7 @@ def main() -> None:
             theirs.flushdb()
             admin.change_setting("db1_bytes_max", bound)
             theirs.config_set("maxmemory", theirs.info("memory")["used_memory"] + bound)
+
             requests = zipf_requests(options.keys, options.requests, exponent)
             rates = hit_rates(caches, requests, bytes(options.value_bytes))
             cells = " | ".join(f"{rate:.1%} | {cache.dbsize():,}" for rate, cache in zip(rates, caches, strict=True))

@@ -49,22 +49,27 @@ def main(keys=500_000, due=100_000):
         topology.directory.mkdir()
         topology.save()
         cluster = Cluster(topology)
+
         try:
             cluster.up()
-            old = topology.node(cluster.wait_leader())
-            term, began_s = _metric(old, "kv_raft_term"), time.monotonic()
-            _fill(Redis.from_url(f"redis://{old.redis}/1"), "session", keys, ex=3_600)
-            loaded_s, old = time.monotonic() - began_s, topology.node(cluster.wait_leader())
-            terms = _metric(old, "kv_raft_term") - term
+            old_leader = topology.node(cluster.wait_leader())
+            term = _metric(old_leader, "kv_raft_term")
+            began_s = time.monotonic()
+            _fill(Redis.from_url(f"redis://{old_leader.redis}/1"), "session", keys, ex=3_600)
+            loaded_s = time.monotonic() - began_s
+
+            old_leader = topology.node(cluster.wait_leader())
+            terms = _metric(old_leader, "kv_raft_term") - term
             lags = (_metric(node, "kv_event_loop_lag_recent_max_seconds") for node in topology.nodes)
             lags_ms = ", ".join(f"{1_000 * lag_s:.0f}" for lag_s in lags)
             print(
                 f"{keys:,} keys: loaded in {loaded_s:.0f} s; {terms:.0f} terms; largest lag of each node {lags_ms} ms"
             )
 
-            term, began_s = _metric(old, "kv_raft_term"), time.monotonic()
-            cluster.kill(old.name)
-            leader = topology.node(wait_for(lambda: (name := cluster.leader()) != old.name and name))
+            term = _metric(old_leader, "kv_raft_term")
+            began_s = time.monotonic()
+            cluster.kill(old_leader.name)
+            leader = topology.node(wait_for(lambda: (name := cluster.leader()) != old_leader.name and name))
             redis = Redis.from_url(f"redis://{leader.redis}/1")
             wait_for(lambda: _key_count(redis))
             served_s = time.monotonic() - began_s
@@ -78,7 +83,8 @@ def main(keys=500_000, due=100_000):
             cpu_s = _metric(leader, "process_cpu_seconds_total")
             while _key_count(redis) != keys:
                 time.sleep(0.1)
-            gone_s, cpu_s = time.time() - due_s, _metric(leader, "process_cpu_seconds_total") - cpu_s
+            gone_s = time.time() - due_s
+            cpu_s = _metric(leader, "process_cpu_seconds_total") - cpu_s
             terms = _metric(leader, "kv_raft_term") - elected_term
             print(f"{due:,} due keys: gone after {gone_s:.2f} s; leader's CPU {cpu_s:.2f} s; {terms:.0f} terms")
         finally:

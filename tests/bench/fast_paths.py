@@ -56,7 +56,7 @@ class SwitchableCluster:
         self._switch = self._directory / "switch"
         env = {SWITCH_VARIABLE: str(self._switch), "PYTHONPATH": str(_ROOT)}
         self._cluster = stack.enter_context(
-            nodes.running_cluster(self._directory / "cluster", 3, env=env, etcd=True, tls=tls, program=PROGRAM)
+            nodes.running_cluster(self._directory / "cluster", size=3, env=env, etcd=True, tls=tls, program=PROGRAM)
         )
         nodes.preload(self._cluster)
 
@@ -77,7 +77,9 @@ class SwitchableCluster:
         leader = nodes.leader(self._cluster)
         if path.protocol != "gRPC":
             return http_load.measure(self._cluster, leader, workload, seconds, level=path.level).cpu_us
-        command, meter = self._grpc_generator, Meter(nodes.pids(self._cluster))
+
+        command = self._grpc_generator
+        meter = Meter(nodes.pids(self._cluster))
         result = native.run(command, workload, [leader.etcd], seconds)
         if result.errors or not result.operations:
             raise NotAvailable(f"{result.errors} calls failed: {result.error}")
@@ -106,6 +108,7 @@ def main() -> None:
     if "http2" in options.paths and find_spec("h2") is None:
         parser.error("http2 is compared with a library that is not installed: pip install h2")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the nodes are stopped
+
     rows = []
     with ExitStack() as stack:
         clusters: dict[bool, SwitchableCluster] = {}
@@ -121,7 +124,10 @@ def main() -> None:
                         cpu_us[disabled].append(clusters[tls].measure_cpu_us(path, workload, options.seconds))
                 rows.append(_row(path, workload, cpu_us[""], cpu_us[name]))
                 print(", ".join(rows[-1]), file=sys.stderr)
-    table = markdown.table(["written here", "instead", "load", "with it, us", "without, us", "ratio"], rows, 3)
+
+    table = markdown.table(
+        ["written here", "instead", "load", "with it, us", "without, us", "ratio"], rows, text_columns=3
+    )
     markdown.publish(f"{markdown.caption(options.rounds)}\n\n{table}", options.page, "fast-paths")
 
 

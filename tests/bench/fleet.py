@@ -27,11 +27,12 @@ INSTANCES = 10
 
 async def start_agent(number: int, endpoints: list[str], directory: Path) -> tuple[AsyncClient, Agent]:
     """Starts an agent and registers its instances."""
-    client = AsyncClient(endpoints[number % len(endpoints) :] + endpoints[: number % len(endpoints)])
+    first = number % len(endpoints)
+    client = AsyncClient(endpoints[first:] + endpoints[:first])
     agent = Agent(client, directory / str(number), name=f"host-{number}", address="127.0.0.1")
     await agent.start()
     for port in range(1, INSTANCES + 1):
-        await agent.register(ServiceInstance(f"s{port}-{number}", f"s{port}", "127.0.0.1", port, 0))
+        await agent.register(ServiceInstance(f"s{port}-{number}", f"s{port}", "127.0.0.1", port, created_at_ms=0))
     return client, agent
 
 
@@ -68,12 +69,14 @@ def print_percentiles(title: str, times: list[float]) -> None:
 async def measure(endpoints: list[str], directory: Path, count: int, changes: int) -> None:
     clients_and_agents = [await start_agent(number, endpoints, directory) for number in range(count)]
     agents = [agent for _, agent in clients_and_agents]
-    await propagation_times(agents, lambda agent: count_healthy(agent) == count * INSTANCES, 1)
+    await propagation_times(agents, lambda agent: count_healthy(agent) == count * INSTANCES, every_s=1)
     print(f"{count} agents, {count * INSTANCES:,} instances", flush=True)
+
     gc.disable()
-    times: list[float] = []
+    times_ms: list[float] = []
     for number in range(changes):
-        agent, instance = agents[number % count], f"s1-{number % count}"
+        agent = agents[number % count]
+        instance = f"s1-{number % count}"
         reason = "" if agent.instances[0].maintenance else "measured"
         waiting = asyncio.create_task(
             propagation_times(
@@ -82,18 +85,21 @@ async def measure(endpoints: list[str], directory: Path, count: int, changes: in
         )
         await asyncio.sleep(0)
         await agent.maintain(instance, reason)
-        times += await waiting
+        times_ms += await waiting
+
         if reason:
             await agent.maintain(instance, "")
             await propagation_times(agents, lambda each: len(each.registry.service("s1").healthy) == count)
         await asyncio.sleep(0.05)
-    print_percentiles("one change, to every agent", times)
+    print_percentiles("one change, to every agent", times_ms)
+
     half = INSTANCES // 2
     waiting = asyncio.create_task(
-        propagation_times(agents, lambda each: count_healthy(each) == count * (INSTANCES - half), 0.1)
+        propagation_times(agents, lambda each: count_healthy(each) == count * (INSTANCES - half), every_s=0.1)
     )
     await asyncio.gather(*(agent.maintain(each.id, "measured") for agent in agents for each in agent.instances[:half]))
     print_percentiles(f"{count * half:,} at once, until an agent has all of them", await waiting)
+
     for client, agent in clients_and_agents:
         await agent.stop()
         await client.close()
@@ -104,9 +110,10 @@ def main() -> None:
     parser.add_argument("--agents", type=int, default=200)
     parser.add_argument("--changes", type=int, default=200)
     options = parser.parse_args()
+
     fleet_agent._SAVE_REGISTRY_INTERVAL_S = 3_600.0
     with tempfile.TemporaryDirectory() as directory:
-        cluster = bring_up(Path(directory) / "store", 3)
+        cluster = bring_up(Path(directory) / "store", nodes=3)
         try:
             asyncio.run(measure(cluster.endpoints, Path(directory), options.agents, options.changes))
         finally:

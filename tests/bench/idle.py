@@ -33,6 +33,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=30.0)
     parser.add_argument("--tls", action="store_true")
     options = parser.parse_args()
+
     programs = {"this checkout": PROGRAM} | ({"other": str(options.other.absolute())} if options.other else {})
     rows = []
     with tempfile.TemporaryDirectory(prefix="kv-bench-") as directory, ExitStack() as stack:
@@ -41,9 +42,11 @@ def main() -> None:
             for side, kv in enumerate(programs.values())
         ]
         time.sleep(SETTLE_S)
+
         families = [[pid for node in nodes.pids(cluster) for pid in descendants(node)] for cluster in clusters]
         meters = [Meter(nodes.pids(cluster)) for cluster in clusters]
         time.sleep(options.seconds)
+
         for name, pids, meter in zip(programs, families, meters, strict=True):
             usage = meter.read()
             totals = (len(pids), sum(map(pss_mib, pids)), 100 * usage.servers_s / usage.seconds)

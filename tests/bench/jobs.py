@@ -44,7 +44,7 @@ class System(NamedTuple):
 
 @contextmanager
 def kvstore(folder: Path, title: str = "kvstore", program: str = PROGRAM) -> Iterator[System]:
-    with nodes.running_cluster(folder / title, 3, timeout_s=TIMEOUT_S, redis=True, program=program) as cluster:
+    with nodes.running_cluster(folder / title, size=3, timeout_s=TIMEOUT_S, redis=True, program=program) as cluster:
         leader = nodes.leader(cluster)
         names = sorted(cluster.topology.names, key=lambda name: name != leader.name)
         yield System(title, f"redis://{leader.redis}", [cluster.process(name).pid for name in names])
@@ -88,9 +88,11 @@ def measure_rates(app: Application, system: System, jobs: int) -> dict[str, floa
 
     meter = Meter(system.pids)
     enqueue(app, jobs)
+
     app.environment["JOBS_SECONDS"] = "0"
     app.supervise(WORKERS[app.library])
     wait_for("the jobs", lambda: len(app.jobs("ran")) == jobs or None, TIMEOUT_S)
+
     cpu_ms = 1_000 * meter.read().servers_s / jobs
     return {
         "jobs enqueued/s": rate("acknowledged"),
@@ -100,19 +102,20 @@ def measure_rates(app: Application, system: System, jobs: int) -> dict[str, floa
 
 
 def measure_memory_mib(app: Application, system: System, waiting: int) -> float:
-    enqueue(app, 1)
+    enqueue(app, jobs=1)
     with Redis.from_url(app.url, socket_timeout=TIMEOUT_S) as redis:
         queue = "celery" if app.library == "celery" else "rq:queue:default"
         element = redis.lindex(queue, 0)
         fields = redis.hgetall(b"rq:job:" + element) if app.library == "rq" else None
-        before = rss_mib(system.pids[0])
+
+        before_mib = rss_mib(system.pids[0])
         for _ in range(waiting // COPIES_PER_PIPELINE):
             pipeline = redis.pipeline()
             elements = [str(uuid.uuid4()) if fields else element for _ in range(COPIES_PER_PIPELINE)]
             for job in elements if fields else ():
                 pipeline.hset(f"rq:job:{job}", mapping=fields)
             pipeline.rpush(queue, *elements).execute()
-        return rss_mib(system.pids[0]) - before
+        return rss_mib(system.pids[0]) - before_mib
 
 
 def _row(title: str, ours: list[float], theirs: list[float]) -> list[str]:
@@ -129,6 +132,7 @@ def main() -> None:
     parser.add_argument("--waiting", type=int, default=100_000, help="jobs whose memory is measured; 0 for none")
     markdown.add_page_option(parser)
     options = parser.parse_args()
+
     programs = install(options.libraries.resolve()) or parser.error("the libraries could not be installed")
     runs = [(number, library) for number in range(options.rounds + bool(options.waiting)) for library in WORKERS]
     figures: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
@@ -137,6 +141,7 @@ def main() -> None:
     other = (
         partial(kvstore, title="other", program=str(options.other.absolute())) if options.other else redis_with_replica
     )
+
     with tempfile.TemporaryDirectory() as name, kvstore(Path(name)) as ours, other(Path(name)) as theirs:
         for database, (number, library) in enumerate(runs):
             for system in (theirs, ours) if number % 2 else (ours, theirs):
@@ -149,6 +154,7 @@ def main() -> None:
                         measured = {f"{options.waiting:,} waiting jobs, MiB on one server": memory_mib}
                 for title, value in measured.items():
                     figures[f"{TITLES[library]}: {title}"][system.name].append(value)
+
     titles = sorted(figures, key=lambda title: title.partition(":")[0])
     rows = [_row(title, figures[title][ours.name], figures[title][theirs.name]) for title in titles]
     table = markdown.table(["", ours.name, theirs.name, "ratio"], rows)

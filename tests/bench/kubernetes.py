@@ -38,14 +38,17 @@ class Store(NamedTuple):
 
 @contextmanager
 def kvstore(directory: Path) -> Iterator[Store]:
-    with nodes.running_cluster(directory / "kvstore", 3, etcd=True, tls=True) as cluster:
+    with nodes.running_cluster(directory / "kvstore", size=3, etcd=True, tls=True) as cluster:
         yield Store(nodes.pids(cluster), set_up_store(cluster, directory))
 
 
 @contextmanager
 def etcd(program: str, directory: Path) -> Iterator[Store]:
-    pki, urls = Pki(directory / "pki"), [f"https://{HOST}:{port}" for port in free_ports(6)]
-    clients, peers = urls[:3], {f"e{number}": url for number, url in enumerate(urls[3:])}
+    pki = Pki(directory / "pki")
+    urls = [f"https://{HOST}:{port}" for port in free_ports(6)]
+    clients = urls[:3]
+    peers = {f"e{number}": url for number, url in enumerate(urls[3:])}
+
     commands = []
     for client, (name, peer) in zip(clients, peers.items(), strict=True):
         cert, key = pki.node(name)
@@ -57,6 +60,7 @@ def etcd(program: str, directory: Path) -> Iterator[Store]:
             command += [f"{side}cert-file={cert}", f"{side}key-file={key}"]
             command += [f"{side}trusted-ca-file={pki.ca}", f"{side}client-cert-auth"]
         commands.append(command)
+
     cert, key = pki.client("kube-apiserver")
     flags = [f"--etcd-servers={','.join(clients)}", f"--etcd-cafile={pki.ca}"]
     servers = Servers(commands, directory / "etcd.log")
@@ -115,12 +119,14 @@ def main() -> int:
     options = parser.parse_args()
     if options.etcd is None:
         parser.error(MISSING_MESSAGE)
+
     loads: dict[str, Callable[[ControlPlane], None]] = {
         f"{options.config_maps} ConfigMaps": partial(create_config_maps, count=options.config_maps),
         f"{options.pods} pods, twice": partial(roll_out_twice, pods=options.pods),
     }
     stores = {"kvstore": kvstore, "etcd": partial(etcd, options.etcd)}
     usages: dict[tuple[str, str], list[Usage]] = defaultdict(list)
+
     with tempfile.TemporaryDirectory() as scratch:
         programs = install(Path(options.kubernetes or f"{scratch}/kubernetes").resolve())
         for number in range(options.rounds):
@@ -128,6 +134,7 @@ def main() -> int:
                 print(f"round {number + 1} of {options.rounds}: {store}", file=sys.stderr)
                 for load, usage in measure(start, programs, loads):
                     usages[load, store].append(usage)
+
     print(f"{'load':20} {'store':8} {'time, s':>8} {'CPU, s':>8}")
     for load in loads:
         for store in stores:

@@ -65,7 +65,9 @@ class Cluster:
 
     def __init__(self, disks: list[Path], prefix: list[str]) -> None:
         addresses = [f"{HOST}:{port}" for port in free_ports(3 * len(disks))]
-        self.http, self.grpc, self.peers = addresses[::3], addresses[1::3], addresses[2::3]
+        self.http = addresses[::3]
+        self.grpc = addresses[1::3]
+        self.peers = addresses[2::3]
         self.disks = disks
         self.prefix = prefix
         self.has_scheduled_backups = False
@@ -203,7 +205,7 @@ def _measure(cluster: Cluster, title: str, operation: Callable[[], str | None]) 
 
 def _overwrite(cluster: Cluster, data: DataSet) -> str | None:
     before = cluster.snapshots()
-    data.write(cluster, 0.6, OVERWRITE_BYTES_PER_S)
+    data.write(cluster, share=0.6, bytes_per_s=OVERWRITE_BYTES_PER_S)
     new = set(cluster.snapshots()).difference(before)
     return f"{len(new)} members took snapshots" if new else None
 
@@ -242,7 +244,7 @@ def _wait_for_scheduled_backups(cluster: Cluster) -> None:
 def _measure_return(cluster: Cluster, data: DataSet, file: Path, missed: float) -> list[str]:
     member = (cluster.leader() + 1) % len(cluster.disks)
     cluster.servers.kill(member)
-    data.write(cluster, 1.0, start=1 - missed)
+    data.write(cluster, share=1.0, start=1 - missed)
     _save_with_etcdctl(cluster, file)  # so that the leader has a newer snapshot
     row = _measure(cluster, f"a member returns that missed {missed:.0%}", partial(_bring_back, cluster, member))
 
@@ -254,7 +256,7 @@ def _measure_return(cluster: Cluster, data: DataSet, file: Path, missed: float) 
 
 
 def _disturb(cluster: Cluster, data: DataSet, file: Path) -> Iterator[list[str]]:
-    data.write(cluster, 0.4)
+    data.write(cluster, share=0.4)
     yield _measure_return(cluster, data, file, missed=0.6)
     yield _measure(cluster, "nothing", partial(time.sleep, 3))
     yield _measure(cluster, "`etcdctl snapshot save`", partial(_save_with_etcdctl, cluster, file))
@@ -272,7 +274,7 @@ def _disturb(cluster: Cluster, data: DataSet, file: Path) -> Iterator[list[str]]
 
 
 def _back_up_and_restore(cluster: Cluster, data: DataSet, file: Path) -> Iterator[list[str]]:
-    data.write(cluster, 1.0)
+    data.write(cluster, share=1.0)
     yield _measure(cluster, "`etcdctl snapshot save`", partial(_save_with_etcdctl, cluster, file))
     yield _measure(cluster, "`kv snapshot save`", partial(_save_with_kv, cluster, file))
     cluster.stop()

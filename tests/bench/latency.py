@@ -100,7 +100,11 @@ def _latency_cells(ours: list[list[float]], theirs: list[list[float]]) -> list[s
     medians = [[*map(statistics.median, rounds)] for rounds in (ours, theirs)]
     samples = [[each for latencies in rounds for each in latencies] for rounds in (ours, theirs)]
     p99 = [statistics.quantiles(each, n=100, method="inclusive")[-1] for each in samples]
-    return [*(markdown.median(each, 1) for each in medians), markdown.ratio(*medians), *(f"{ms:.1f}" for ms in p99)]
+    return [
+        *(markdown.median(each, digits=1) for each in medians),
+        markdown.ratio(*medians),
+        *(f"{ms:.1f}" for ms in p99),
+    ]
 
 
 def _compare(systems: list[System], generator: list[str], rounds: int, seconds: float) -> list[list[str]]:
@@ -114,6 +118,7 @@ def _compare(systems: list[System], generator: list[str], rounds: int, seconds: 
         for row in ROWS:
             for system, results in zip(systems, latencies[row], strict=True):
                 results.append(_latencies_ms(system, row, seconds))
+
     for _ in range(rounds):
         for method in ("put", "get"):
             for system, results in zip(systems, rates[method], strict=True):

@@ -55,11 +55,12 @@ def _measure(cluster: Cluster, rounds: int, requests: int, *, at_leader: bool) -
     node = nodes.leader(cluster)
     if not at_leader:
         node = cluster.topology.node(next(name for name in cluster.topology.names if name != node.name))
+
     samples = defaultdict(list)
     for _ in range(rounds):
         for method, level in COSTS:
             samples[method, level].append(_latency_ms(node, method, level, requests))
-    return [markdown.median(samples[request], 1) for request in COSTS]
+    return [markdown.median(samples[request], digits=1) for request in COSTS]
 
 
 def main() -> None:
@@ -68,16 +69,18 @@ def main() -> None:
     parser.add_argument("--requests", type=int, default=30, help="of each kind, in each round")
     markdown.add_page_option(parser)
     options = parser.parse_args()
+
     sizes = options.rounds, options.requests
     distant = f"ms, nodes {DISTANT_ROUND_TRIP_MS} ms apart"
     columns = {}
     with tempfile.TemporaryDirectory(prefix="kv-bench-") as directory:
-        with nodes.running_cluster(Path(directory) / "near", 3) as cluster:
+        with nodes.running_cluster(Path(directory) / "near", size=3) as cluster:
             columns["ms, nodes 0 ms apart"] = _measure(cluster, *sizes, at_leader=True)
-        with nodes.running_cluster(Path(directory) / "distant", 3, proxy=True) as cluster:
+        with nodes.running_cluster(Path(directory) / "distant", size=3, proxy=True) as cluster:
             faults.delay(cluster.topology, None, DISTANT_ROUND_TRIP_MS / 2)
             columns[distant] = _measure(cluster, *sizes, at_leader=True)
             columns["the same, at a follower"] = _measure(cluster, *sizes, at_leader=False)
+
     rows = [
         [f"{method} at `{level}`", *map(str, COSTS[method, level]), *latencies]
         for (method, level), *latencies in zip(COSTS, *columns.values(), strict=True)

@@ -109,10 +109,12 @@ FAULTS: Final = {
     "sync-2000": Fault("needs 2 s for a sync", partial(_slow_syncs, sync_ms=2_000)),
     "throttle": Fault("is stopped for 80 ms in 100", _throttle),
     "delay": Fault("has round trips of 100 ms", partial(_delay, round_trip_s=0.1)),
-    "loss-10": Fault("loses 10% of its packets", lambda leader: _drop(leader.links, 10)),
-    "loss-20": Fault("loses 20% of its packets", lambda leader: _drop(leader.links, 20)),
+    "loss-10": Fault("loses 10% of its packets", lambda leader: _drop(leader.links, percent=10)),
+    "loss-20": Fault("loses 20% of its packets", lambda leader: _drop(leader.links, percent=20)),
     "reset": Fault("has its connections reset every 2 s", _reset),
-    "link-down": Fault("is cut off from one follower", lambda leader: _drop(leader.links_with_one_follower, 100)),
+    "link-down": Fault(
+        "is cut off from one follower", lambda leader: _drop(leader.links_with_one_follower, percent=100)
+    ),
 }
 
 

@@ -34,6 +34,7 @@ def main() -> None:
     parser.add_argument("--commands", type=int, default=20_480, help="of each kind in each round")
     markdown.add_page_option(parser)
     options = parser.parse_args()
+
     cpu_us: dict[tuple[str, str], list[float]] = defaultdict(list)
     rates: dict[tuple[str, str], list[float]] = defaultdict(list)
     with tempfile.TemporaryDirectory() as name, kvstore(Path(name)) as ours, redis_with_replica(Path(name)) as theirs:
@@ -45,6 +46,7 @@ def main() -> None:
                     result = redis_benchmark.run(WORKLOAD, system.url.removeprefix("redis://"), options.commands, words)
                     cpu_us[system.name, title].append(1e6 * meter.read().servers_s / result.operations)
                     rates[system.name, title].append(result.operations / result.seconds)
+
     header = ["", "commands/s", "CPU of all nodes, us", "times a plain SET", f"{theirs.name}: commands/s", "CPU, us"]
     rows = [
         [
@@ -53,7 +55,7 @@ def main() -> None:
             markdown.median(cpu_us[ours.name, title]),
             markdown.ratio(cpu_us[ours.name, title], cpu_us[ours.name, "SET"]),
             markdown.median(rates[theirs.name, title]),
-            markdown.median(cpu_us[theirs.name, title], 1),
+            markdown.median(cpu_us[theirs.name, title], digits=1),
         ]
         for title in COMMANDS
     ]

@@ -43,24 +43,25 @@ class Load(NamedTuple):
     at_follower: bool = False
 
 
-_PUTS, _GETS = Workload("put", 64), Workload("get", 64)
+_PUTS = Workload("put", clients=64)
+_GETS = Workload("get", clients=64)
 LOADS: Final = {
     "http-put-one": Load("put at ONE", "HTTP", _PUTS, "one"),
     "http-put-all": Load("put at ALL", "HTTP", _PUTS, "all"),
     "http-put": Load("put at QUORUM", "HTTP", _PUTS, etcd="put"),
     "put": Load("put", "gRPC", _PUTS),
     "http-get-one": Load("get at ONE", "HTTP", _GETS, "one", etcd="stale"),
-    "stale": Load("serializable get", "gRPC", Workload("stale", 64)),
+    "stale": Load("serializable get", "gRPC", Workload("stale", clients=64)),
     "http-get-all": Load("get at ALL", "HTTP", _GETS, "all"),
     "http-get": Load("get at QUORUM", "HTTP", _GETS, etcd="get"),
     "get": Load("get", "gRPC", _GETS),
-    "single-put": Load("put", "gRPC", Workload("put", 1)),
-    "follower-put": Load("put at a follower", "gRPC", Workload("put", 1), at_follower=True),
-    "lock": Load("lock and release", "gRPC", Workload("lock", 1)),
-    "list": Load("list of 1,111 keys", "gRPC", Workload("list", 1)),
-    "watch": Load("put with 50 watches", "gRPC", Workload("watch", 1)),
-    "python-put": Load("put", "Python", Workload("put", 1)),
-    "python-get": Load("get", "Python", Workload("get", 1)),
+    "single-put": Load("put", "gRPC", Workload("put", clients=1)),
+    "follower-put": Load("put at a follower", "gRPC", Workload("put", clients=1), at_follower=True),
+    "lock": Load("lock and release", "gRPC", Workload("lock", clients=1)),
+    "list": Load("list of 1,111 keys", "gRPC", Workload("list", clients=1)),
+    "watch": Load("put with 50 watches", "gRPC", Workload("watch", clients=1)),
+    "python-put": Load("put", "Python", Workload("put", clients=1)),
+    "python-get": Load("get", "Python", Workload("get", clients=1)),
 }
 """Loads that are compared with each other are adjacent, so that they run at nearly the same time."""
 
@@ -111,7 +112,8 @@ class Target:
         return sample
 
     def _own_client(self, stack: ExitStack) -> dict[str, Callable[[bytes], object]]:
-        endpoints, leader = self.system.cluster.endpoints, self.system.leader().number
+        endpoints = self.system.cluster.endpoints
+        leader = self.system.leader().number
         client = Client([*endpoints[leader:], *endpoints[:leader]], tls=Tls(self.system.ca), token=self._token)
         stack.enter_context(client)
         return {"put": lambda key: client.put(key, VALUE), "get": lambda key: client.get(key).value}
@@ -119,10 +121,8 @@ class Target:
     def _grpcio_client(self, stack: ExitStack) -> dict[str, Callable[[bytes], object]]:
         credentials = grpc.ssl_channel_credentials(Path(self.system.ca).read_bytes())
         channel = grpc.secure_channel(self.system.grpc_address(), credentials, [("grpc.enable_http_proxy", 0)])
-        stub, options = (
-            Stub(stack.enter_context(channel)),
-            {"metadata": [("token", self._token)], "timeout": _TIMEOUT_S},
-        )
+        stub = Stub(stack.enter_context(channel))
+        options = {"metadata": [("token", self._token)], "timeout": _TIMEOUT_S}
         return {
             "put": lambda key: stub.Put(PutRequest(key=key, value=VALUE), **options),
             "get": lambda key: stub.Range(RangeRequest(key=key), **options).kvs[0].value,
@@ -130,7 +130,9 @@ class Target:
 
     def _repeat(self, call: Callable[[bytes], object], seconds: float) -> Sample:
         call(b"key0")  # connects
-        meter, deadline, count = Meter(self.system.pids), time.monotonic() + seconds, 0
+        meter = Meter(self.system.pids)
+        deadline = time.monotonic() + seconds
+        count = 0
         while time.monotonic() < deadline:
             call(b"key%d" % (count % KEYS))
             count += 1
@@ -157,6 +159,7 @@ def main() -> None:
         parser.error(f"{min(unknown)!r} is not one of {', '.join(LOADS)}")
     loads = {name: LOADS[name] for name in options.loads}
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the nodes are stopped
+
     with tempfile.TemporaryDirectory(prefix="kv-bench-") as directory, ExitStack() as stack:
         generator = native.build_grpc_generator(Path(directory))
         kv, etcd = (Target(stack, make(Path(directory)), generator) for make in (SecuredKv, SecuredEtcd))
@@ -164,16 +167,18 @@ def main() -> None:
             in_turn = (kv, etcd) if number % 2 else (etcd, kv)
             for name, load in loads.items():
                 for target in (kv,) if load.client == "HTTP" else in_turn:
-                    target.samples[name].append(sample := target.measure(load, options.seconds))
+                    sample = target.measure(load, options.seconds)
+                    target.samples[name].append(sample)
                     figures = f"{sample.rate:.0f}/s, {sample.cpu_us:.0f} us"
                     print(f"round {number}, {name}, {target.system.version}: {figures}", file=sys.stderr)
+
     header = ["", "clients", "kvstore, per s", "etcd", "ratio", "kvstore, CPU us", "etcd", "ratio"]
     rows = [_row(load, kv.samples[name], etcd.samples[load.etcd or name]) for name, load in loads.items()]
     caption = (
         f"{kv.system.version} and {etcd.system.version} on {CORES} cores; "
         f"medians of {options.rounds} rounds of {options.seconds:g} s."
     )
-    parts = [caption, markdown.table(header, rows, 2), *kv.failures, *etcd.failures]
+    parts = [caption, markdown.table(header, rows, text_columns=2), *kv.failures, *etcd.failures]
     markdown.publish("\n\n".join(parts), options.page, "production")
 
 

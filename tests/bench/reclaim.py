@@ -28,8 +28,11 @@ def measure(program: str, directory: Path, keys: int, value_bytes: int) -> dict[
     topology.directory.mkdir()
     topology.save()
     cluster = Cluster(topology, program=program)
-    names, step = [b"key/%07d" % number for number in range(keys)], min(2_000, BATCH_BYTES // value_bytes)
+
+    names = [b"key/%07d" % number for number in range(keys)]
+    step = min(2_000, BATCH_BYTES // value_bytes)
     batches = [names[start : start + step] for start in range(0, keys, step)]
+
     try:
         cluster.up()
         stages = {"empty": (resident_mib(cluster)[0], disk_mib(cluster)[0])}
@@ -37,6 +40,7 @@ def measure(program: str, directory: Path, keys: int, value_bytes: int) -> dict[
             for batch in batches:
                 client.batch([Put(name, os.urandom(value_bytes)) for name in batch])
             stages["full"] = resident_mib(cluster)[0], disk_mib(cluster)[0]
+
             for batch in batches:
                 client.batch([Delete(name) for name in batch])
             assert client.range(prefix="key/", limit=1).count == 0
@@ -52,6 +56,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--kv", default=PROGRAM)
     program = parser.parse_args().kv
+
     for keys, value_bytes in DATA_SETS:
         with tempfile.TemporaryDirectory() as directory:
             stages = measure(program, Path(directory) / "cluster", keys, value_bytes)

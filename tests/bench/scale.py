@@ -46,7 +46,7 @@ TABLE_LINES: tuple[tuple[str, Callable[[dict[str, Any]], float], int], ...] = (
 def measure(keys: int, seconds: float, directory: Path) -> dict[str, Any]:
     """Runs all steps on a new cluster, and returns their results as one row."""
     row: dict[str, Any] = {"keys": keys, "seconds": seconds}
-    with nodes.running_cluster(directory / "cluster", 3) as cluster:
+    with nodes.running_cluster(directory / "cluster", size=3) as cluster:
         empty_mib = nodes.resident_mib(cluster)
         steps: list[Callable[[], dict[str, Any]]] = [
             lambda: scale_steps.preload(cluster, keys),
@@ -83,9 +83,12 @@ def main() -> int:
     markdown.add_page_option(parser)
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+
     options.out.mkdir(parents=True, exist_ok=True)
-    path, failed = options.out / "scale.jsonl", False
+    path = options.out / "scale.jsonl"
+    failed = False
     rows = _read_complete_rows(path)
+
     for keys in options.keys:
         if any(row["keys"] == keys for row in rows):
             continue
@@ -96,6 +99,7 @@ def main() -> int:
                 _log(f"{keys:,} keys: failed: {error}")
                 failed = True
         path.write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
+
     if rows:
         markdown.publish(_table(rows), options.page, "scale")
     return 1 if failed else 0

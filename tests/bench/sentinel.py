@@ -50,7 +50,7 @@ class System(NamedTuple):
 
 @contextmanager
 def kvstore(folder: Path) -> Iterator[System]:
-    with nodes.running_cluster(folder / "cluster", 3, timeout_s=TIMEOUT_S, redis=True) as cluster:
+    with nodes.running_cluster(folder / "cluster", size=3, timeout_s=TIMEOUT_S, redis=True) as cluster:
         names = cluster.topology.names
         ports = [node.redis_port for node in cluster.topology.nodes]
         faults = {
@@ -62,14 +62,16 @@ def kvstore(folder: Path) -> Iterator[System]:
 
 @contextmanager
 def redis_with_sentinels(folder: Path, down_after_ms: int) -> Iterator[System]:
-    ports = free_ports(6)
+    ports = free_ports(6)  # of three servers, and then of their Sentinels
     commands = []
     for index, port in enumerate(ports):
-        (home := folder / str(port)).mkdir()
+        home = folder / str(port)
+        home.mkdir()
         lines = [f"bind {HOST}", f"port {port}", f"dir {home}"]
         if index < 3:
             lines += ['save ""', "appendonly yes", "appendfsync always", "repl-diskless-sync-delay 0"]
-            lines += [f"replicaof {HOST} {ports[0]}"] * (index > 0)
+            if index > 0:
+                lines.append(f"replicaof {HOST} {ports[0]}")
         else:
             lines += [f"sentinel monitor mymaster {HOST} {ports[0]} 2"]
             lines += [f"sentinel down-after-milliseconds mymaster {down_after_ms}"]
@@ -110,12 +112,15 @@ def run_round(system: System, fault: str, key: str) -> tuple[float, int, int]:
     """Injects one fault. Returns the gap in seconds, and the numbers of acknowledged and of lost writes."""
     system.wait_healthy()
     sentinel = Sentinel([(HOST, port) for port in system.sentinels], sentinel_kwargs=OPTIONS)
-    client, numbers, done = sentinel.master_for("mymaster", **OPTIONS), count(), Event()
+    client = sentinel.master_for("mymaster", **OPTIONS)
+    numbers = count()
+    done = Event()
     acknowledged: list[tuple[int, float, float]] = []
 
     def write() -> None:
         while not done.wait(0.005):
-            number, started = next(numbers), time.monotonic()
+            number = next(numbers)
+            started = time.monotonic()
             with suppress(RedisError):
                 client.sadd(key, number)
                 acknowledged.append((number, started, time.monotonic()))
@@ -126,13 +131,14 @@ def run_round(system: System, fault: str, key: str) -> tuple[float, int, int]:
             for _ in range(WRITERS):
                 pool.submit(write)
             time.sleep(STEADY_S)
+
             machine = system.servers.index(sentinel.discover_master("mymaster")[1])
             inject(machine)
-            failed = time.monotonic()
+            failed_at = time.monotonic()
             try:
-                resumed = wait_for(
+                resumed_at = wait_for(
                     "a write",
-                    lambda: next((end for _, started, end in acknowledged if started > failed), None),
+                    lambda: next((end for _, started, end in acknowledged if started > failed_at), None),
                     TIMEOUT_S,
                 )
             finally:
@@ -140,9 +146,10 @@ def run_round(system: System, fault: str, key: str) -> tuple[float, int, int]:
             time.sleep(STEADY_S)
         finally:
             done.set()
+
     with sentinel.master_for("mymaster", **OPTIONS) as reader:
         stored = set(map(int, reader.smembers(key)))
-    return resumed - failed, len(acknowledged), sum(number not in stored for number, _, _ in acknowledged)
+    return resumed_at - failed_at, len(acknowledged), sum(number not in stored for number, _, _ in acknowledged)
 
 
 def main() -> None:
@@ -151,6 +158,7 @@ def main() -> None:
     parser.add_argument("--faults", nargs="+", choices=("kill", "freeze"), default=("kill", "freeze"))
     parser.add_argument("--down-after-ms", type=int, default=1_000, help="Sentinel's own default is 30,000")
     options = parser.parse_args()
+
     results = defaultdict(list)
     with (
         tempfile.TemporaryDirectory() as name,
@@ -164,7 +172,7 @@ def main() -> None:
                     results[fault, system.name].append(run_round(system, fault, f"{fault}:{number}"))
             for system in (ours, theirs):
                 gaps, acknowledged, lost = zip(*results[fault, system.name], strict=True)
-                gap = markdown.median_and_range(gaps, 1)
+                gap = markdown.median_and_range(gaps, digits=1)
                 print(f"| {fault} | {system.name} | {gap} | {sum(acknowledged):,} | {sum(lost):,} |", flush=True)
 
 

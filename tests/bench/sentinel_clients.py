@@ -33,6 +33,7 @@ def run_round(system: System, fault: str, fleet: WorkerFleet) -> dict[str, float
     fleet.wait_until_resumed(time.monotonic() + STEADY_S)
     sentinel = Sentinel([(HOST, port) for port in system.sentinels], sentinel_kwargs=OPTIONS)
     machine = system.servers.index(sentinel.discover_master("mymaster")[1])
+
     inject, heal = system.faults[fault]
     inject(machine)
     try:
@@ -51,9 +52,10 @@ def measure(system: System, faults: list[str], rounds: int, programs: Path, fold
             app = OtherLanguageApplication(library, programs, settings, folder / f"{system.name}-{library}")
             fleet.apps[library] = stack.enter_context(closing(app))
             app.produce(1_000_000, 0.1)
+
         for fault in faults:
             gaps = [run_round(system, fault, fleet) for _ in range(rounds)]
-            cells = [markdown.median_and_range([gap[library] for gap in gaps], 1) for library in OTHER_LANGUAGES]
+            cells = [markdown.median_and_range([gap[library] for gap in gaps], digits=1) for library in OTHER_LANGUAGES]
             print(f"| {fault} | {system.name} | {' | '.join(cells)} |", flush=True)
 
 
@@ -66,6 +68,7 @@ def main() -> None:
     programs = install_other_languages(options.libraries.resolve())
     if programs is None:
         parser.error("the libraries could not be installed")
+
     print(f"| fault | system | {' | '.join(OTHER_LANGUAGES)} |\n|---|---|{'---:|' * len(OTHER_LANGUAGES)}")
     with tempfile.TemporaryDirectory() as name:
         for started in (kvstore(Path(name)), redis_with_sentinels(Path(name), DOWN_AFTER_MS)):

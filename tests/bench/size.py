@@ -83,10 +83,10 @@ def measure_data(server: Server, keys: int, value_bytes: int) -> Results:
     results["restart, s"] = _elapsed_s(restart)
     results["restart, CPU s"] = cpu_s(server.pids[0])
 
-    before = server.written_bytes()
-    overwritten = writer.write(max(keys, OVERWRITTEN_BYTES_MIN // value_bytes))
+    before_bytes = server.written_bytes()
+    overwritten_bytes = writer.write(max(keys, OVERWRITTEN_BYTES_MIN // value_bytes))
     server.wait_until_idle()
-    results["bytes written per byte overwritten"] = (server.written_bytes() - before) / overwritten
+    results["bytes written per byte overwritten"] = (server.written_bytes() - before_bytes) / overwritten_bytes
     results["peak memory meanwhile, MiB"] = peak_mib(server.pids[0])
 
     while not server.has_longest_log():
@@ -94,6 +94,7 @@ def measure_data(server: Server, keys: int, value_bytes: int) -> Results:
     server.kill(0)
     results["after SIGKILL, s"] = _elapsed_s(restart)
     results["after SIGKILL, CPU s"] = cpu_s(server.pids[0])
+
     if isinstance(server, RedisProtocolServer):
         try:
             results["`KEYS *x*`, s"] = _elapsed_s(partial(server.client.keys, "*x*"))
@@ -105,11 +106,13 @@ def measure_data(server: Server, keys: int, value_bytes: int) -> Results:
 
 def measure_requests(server: Server) -> Results:
     """The server's CPU time for requests on a small table and on a large one."""
-    results, names = {}, map("user{}".format, count())
+    results = {}
+    names = map("user{}".format, count())
     for users, more in ((0, 0), (2_000, 2_000 - TIMED_REQUESTS)):
         for _ in range(more):
             server.add_user(next(names))
         results[f"one more user after {users:,}, ms"] = _cpu_ms(server, lambda: server.add_user(next(names)))
+
     if isinstance(server, RedisProtocolServer):
         client = server.client
         client.xgroup_create("jobs", "group", "0", mkstream=True)
@@ -179,6 +182,7 @@ def main() -> int:
     if unknown := set(options.systems.split(",")) - systems.keys():
         parser.error(f"no such system: {', '.join(unknown)}; choose from {', '.join(systems)}")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+
     path = options.out and options.out / "size.json"
     known: dict[str, Results] = json.loads(path.read_text()) if path and path.exists() else {}
     tables: dict[str, dict[str, Results]] = {}
@@ -197,6 +201,7 @@ def main() -> int:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_text(json.dumps(known))
         tables.setdefault("CPU time" if data_set == REQUESTS else "keys x value", {})[title] = known[title]
+
     markdown.publish("\n\n".join(_table(*each) for each in tables.items()), options.page, "size")
     return int(failed or any(math.inf in row.values() for rows in tables.values() for row in rows.values()))
 

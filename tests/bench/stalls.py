@@ -42,9 +42,10 @@ def measure(operation: Operation, sizes: list[int]) -> list[Longest]:
         env = {REPORT_VARIABLE: str(directory), "PYTHONPATH": str(_ROOT)}
         stack.callback(lifecycle.destroy, directory / "cluster", keep=False)
         etcd = operation.protocol == "etcd"
-        cluster = lifecycle.bring_up(directory / "cluster", 1, env=env, redis=True, etcd=etcd, program=PROGRAM)
+        cluster = lifecycle.bring_up(directory / "cluster", nodes=1, env=env, redis=True, etcd=etcd, program=PROGRAM)
         (node,) = cluster.topology.nodes
-        target, pid = Target(node.http, node.redis, node.etcd), cluster.process(node.name).pid
+        target = Target(node.http, node.redis, node.etcd)
+        pid = cluster.process(node.name).pid
         return [asyncio.run(_run(operation, size, target, pid, directory)) for size in sizes]
 
 
@@ -72,6 +73,7 @@ def main(arguments: list[str] | None = None) -> int:
         parser.error(f"no row matches; there are {', '.join(OPERATIONS)}")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the node is stopped
     raise_limit(2 * limits.HTTP_CONNECTIONS_MAX)
+
     columns = {"both": slice(2), "usual": slice(1), "largest": slice(1, 2)}[options.sizes]
     head = [
         "operation",
@@ -79,6 +81,7 @@ def main(arguments: list[str] | None = None) -> int:
     ]
     _print_row(head + ["where"] * options.where)
     _print_row(["---", *["---:"] * (len(head) - 1)] + ["---"] * options.where)
+
     missed = 0
     for operation in chosen:
         sizes = [operation.size, operation.size_max][columns]
@@ -91,6 +94,7 @@ def main(arguments: list[str] | None = None) -> int:
         cells = [cell for size, result in zip(sizes, results, strict=True) for cell in _cells(size, result)]
         _print_row([operation.name, *cells] + ["; ".join(result.where for result in results)] * options.where)
         missed += not all(map(meets_goals, results))
+
     print(f"\nMilliseconds of CPU. Goal: turn {TURN_MS_MAX}. Rows that miss it: {missed}.")
     return 1 if missed else 0
 

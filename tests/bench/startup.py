@@ -34,18 +34,25 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=21)
     options = parser.parse_args()
+
     with (
         tempfile.TemporaryDirectory(prefix="kv-bench-") as home,
-        nodes.running_cluster(Path(home) / "kv", 1) as cluster,
+        nodes.running_cluster(Path(home) / "kv", size=1) as cluster,
     ):
         with Client(cluster.endpoints) as client:
             client.put("key", "value")
+
         environment = {**os.environ, "KV_ENDPOINTS": cluster.endpoints[0]}
         environment.pop("PYTHONDONTWRITEBYTECODE", None)
         run_cpu_s(COMMANDS["`kv get`"], environment)  # writes the bytecode, as an installation does
         rounds = [[run_cpu_s(command, environment) for command in COMMANDS.values()] for _ in range(options.rounds)]
+
     by_command = zip(COMMANDS, zip(*rounds, strict=True), strict=True)
-    print(markdown.table(["", "CPU, s"], [[title, markdown.median_and_range(cpu_s, 3)] for title, cpu_s in by_command]))
+    print(
+        markdown.table(
+            ["", "CPU, s"], [[title, markdown.median_and_range(cpu_s, digits=3)] for title, cpu_s in by_command]
+        )
+    )
 
 
 if __name__ == "__main__":

@@ -80,17 +80,20 @@ def main() -> int:
     markdown.add_page_option(parser)
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+
     options.out.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="kv-sustained-", dir=options.data) as directory:
         try:
-            with nodes.running_cluster(Path(directory) / "cluster", 3) as cluster:
+            with nodes.running_cluster(Path(directory) / "cluster", size=3) as cluster:
                 rows = measure(cluster, Path(directory), options.clients, 60 * options.minutes)
         except (NotAvailable, NotReady) as error:
             print(f"not measured: {error}", file=sys.stderr)
             return 1
+
     (options.out / "sustained.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
     lines = [[f"{value(row):,.{digits}f}" for _, value, digits in COLUMNS] for row in rows]
     markdown.publish(markdown.table([title for title, _, _ in COLUMNS], lines), options.page, "sustained")
+
     terms = {term for row in rows for term in row["terms"]}
     errors = sum(row["errors"] for row in rows)
     if len(terms) > 1 or errors:

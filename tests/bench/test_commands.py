@@ -64,6 +64,7 @@ def test_benchmark_prints_its_results(name, tmp_path):
             pytest.skip(f"{program} is not installed")
     if name == "limping" and (reason := namespaces.skip_reason()):
         pytest.skip(reason)
+
     arguments, pattern = COMMANDS[name]
     command = [sys.executable, "-m", f"tests.bench.{name}", *(word.format(out=tmp_path) for word in arguments.split())]
     # A benchmark stops at any failed request, and with the default timeouts a stall of one second fails writes.

@@ -61,7 +61,8 @@ class Target:
         value = (VALUE,) if command == b"SET" else ()
         commands = [hiredis.pack_command((command, b"key%d" % number, *value)) for number in range(KEYS)]
         connections = [await self._redis_connection(number) for number in range(REDIS_CLIENTS)]
-        meter, deadline = Meter(self._pids), time.monotonic() + self._seconds
+        meter = Meter(self._pids)
+        deadline = time.monotonic() + self._seconds
 
         async def client(number: int) -> int:
             pipelines = 0
@@ -123,7 +124,8 @@ def _enable_auth(cluster: Cluster) -> str:
 
 
 def _row(title: str, plain: list[Sample], secured: list[Sample]) -> list[str]:
-    (plain_rates, plain_us), (rates, cpu_us) = zip(*plain, strict=True), zip(*secured, strict=True)
+    plain_rates, plain_us = zip(*plain, strict=True)
+    rates, cpu_us = zip(*secured, strict=True)
     cpu = f"{markdown.median(plain_us)} to {markdown.median(cpu_us)}"
     return [title, markdown.median(plain_rates), markdown.median(rates), markdown.ratio(rates, plain_rates), cpu]
 
@@ -135,17 +137,22 @@ def main() -> None:
     parser.add_argument("--no-token", action="store_true", help="measure TLS without authentication")
     markdown.add_page_option(parser)
     options = parser.parse_args()
+
     samples: dict[tuple[str, bool], list[Sample]] = defaultdict(list)
     with tempfile.TemporaryDirectory(prefix="kv-bench-") as directory, ExitStack() as stack:
         targets = {}
         for tls in (False, True):
-            cluster = stack.enter_context(nodes.running_cluster(Path(directory) / str(tls), 3, redis=True, tls=tls))
+            cluster = stack.enter_context(
+                nodes.running_cluster(Path(directory) / str(tls), size=3, redis=True, tls=tls)
+            )
             targets[tls] = Target(cluster, options.seconds, auth=tls and not options.no_token)
+
         for number in range(options.rounds):
             print(f"round {number + 1} of {options.rounds}", file=sys.stderr)
             for title, load in LOADS.items():
                 for tls in reversed(targets) if number % 2 else targets:
                     samples[title, tls].append(load(targets[tls]))
+
     header = [
         "",
         "plain",

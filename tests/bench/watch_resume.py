@@ -60,11 +60,14 @@ async def measure(system: str, address: str, pid: int, watches: int, changes: in
     await write_history(address, watches, changes)
     shares = [range(stream, watches, STREAMS) for stream in range(STREAMS)]
     events = [sum(number % watches in share for number in range(changes)) for share in shares]
+
     for prefixes in (False, True):
         await asyncio.sleep(1)  # lets the previous work finish
-        started, cpu_before = time.monotonic(), cpu_s(pid)
+        started = time.monotonic()
+        cpu_before = cpu_s(pid)
         await asyncio.gather(*(resume(address, *each, prefixes=prefixes) for each in zip(shares, events, strict=True)))
-        took_s, used_s = time.monotonic() - started, cpu_s(pid) - cpu_before
+        took_s = time.monotonic() - started
+        used_s = cpu_s(pid) - cpu_before
         print(f"{system}, {'prefixes' if prefixes else 'keys'}: {used_s:.2f} s of CPU, all caught up in {took_s:.1f} s")
 
 
@@ -73,11 +76,13 @@ def main() -> int:
     parser.add_argument("--watches", type=int, default=6_000)
     parser.add_argument("--changes", type=int, default=50_000)
     options = parser.parse_args()
+
     with tempfile.TemporaryDirectory(prefix="kv-bench-") as directory:
-        with nodes.running_cluster(Path(directory) / "kvstore", 3, etcd=True) as cluster:
+        with nodes.running_cluster(Path(directory) / "kvstore", size=3, etcd=True) as cluster:
             leader = nodes.leader(cluster)
             pid = cluster.process(leader.name).pid
             asyncio.run(measure("kvstore", leader.etcd, pid, options.watches, options.changes))
+
         etcd = EtcdCluster(Path(directory))
         try:
             number, address = etcd.leader()

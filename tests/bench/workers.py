@@ -36,11 +36,11 @@ class Setup(NamedTuple):
 
 
 SETUPS: Final = (
-    Setup("one node", 1, 0),
-    Setup("one node, one worker", 1, 1),
-    Setup("one node, all clients at its worker", 1, 1, pinned=True),
-    Setup("three nodes", 3, 0),
-    Setup("three nodes, all clients at the leader's worker", 3, 1, pinned=True),
+    Setup("one node", nodes=1, workers=0),
+    Setup("one node, one worker", nodes=1, workers=1),
+    Setup("one node, all clients at its worker", nodes=1, workers=1, pinned=True),
+    Setup("three nodes", nodes=3, workers=0),
+    Setup("three nodes, all clients at the leader's worker", nodes=3, workers=1, pinned=True),
 )
 METHODS: Final = ("GET", "PUT")
 
@@ -87,16 +87,22 @@ def _idle_connections_in_main_process(node: NodeSpec, count: int) -> Iterator[No
 
 def measure(cluster: Cluster, setup: Setup, method: str, requests: Path, seconds: int) -> Sample:
     """Runs the load once against the leader. Raises NotAvailable."""
-    leader, workload = nodes.leader(cluster), WORKLOADS[f"{method.lower()}-64"]
+    leader = nodes.leader(cluster)
+    workload = WORKLOADS[f"{method.lower()}-64"]
     pid = cluster.process(leader.name).pid
+
     with ExitStack() as stack:
         if setup.workers:
             wait_for("the start of the worker", lambda: probe.metric(leader, "kv_workers_ready") or None)
         if setup.pinned:
             stack.enter_context(_idle_connections_in_main_process(leader, workload.clients + 2))
-        meter, main_before_s = Meter([pid]), cpu_s(pid)
+
+        meter = Meter([pid])
+        main_before_s = cpu_s(pid)
         result = wrk.run(workload, nodes.http_address(leader), method, requests, seconds)
-        all_s, main_s = meter.read().servers_s, cpu_s(pid) - main_before_s
+        all_s = meter.read().servers_s
+        main_s = cpu_s(pid) - main_before_s
+
     if result.errors or not result.operations:
         raise NotAvailable(f"{setup.title}, {method}: {result.error}")
     worker_s = all_s - main_s if setup.workers else 0.0
@@ -110,8 +116,8 @@ def _table(samples: dict[tuple[Setup, str], list[Sample]]) -> str:
         baseline = next(each for each in SETUPS if (each.nodes, each.workers) == (setup.nodes, 0))
         rates, main_us, worker_us = zip(*runs, strict=True)
         ratio = markdown.ratio(rates, (run.rate for run in samples[baseline, method])) if setup.workers else ""
-        worker = markdown.median(worker_us, 1) if setup.workers else ""
-        rows.append([method, setup.title, markdown.median(rates), ratio, markdown.median(main_us, 1), worker])
+        worker = markdown.median(worker_us, digits=1) if setup.workers else ""
+        rows.append([method, setup.title, markdown.median(rates), ratio, markdown.median(main_us, digits=1), worker])
     return markdown.table(["", "", "requests/s", "ratio", "main process, us", "worker, us"], rows, text_columns=2)
 
 
@@ -121,6 +127,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=int, default=2, help="duration of each run")
     markdown.add_page_option(parser)
     options = parser.parse_args()
+
     samples: dict[tuple[Setup, str], list[Sample]] = {(setup, method): [] for method in METHODS for setup in SETUPS}
     with ExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kv-bench-")))
@@ -130,11 +137,13 @@ def main() -> None:
             clusters[size, workers] = stack.enter_context(cluster)
             nodes.preload(clusters[size, workers])
         requests = {method: wrk.write_key_requests(home, method) for method in METHODS}
+
         for number in range(options.rounds):
             print(f"round {number + 1} of {options.rounds}", file=sys.stderr)
             for setup, method in reversed(samples) if number % 2 else samples:
                 cluster = clusters[setup.nodes, setup.workers]
                 samples[setup, method].append(measure(cluster, setup, method, requests[method], options.seconds))
+
     markdown.publish(f"{markdown.caption(options.rounds)}\n\n{_table(samples)}", options.page, "workers")
 
 

@@ -30,6 +30,7 @@ class EtcdCluster(Servers):
             raise NotAvailable("etcd is not installed (Debian: etcd-server)")
         output = subprocess.run([program, "--version"], capture_output=True, text=True, check=True).stdout
         self.version = "etcd " + output.splitlines()[0].rpartition(" ")[2]
+
         hardware = hardware or plain_hardware()
         ports = free_ports(3)
         self.addresses = [f"{HOST}:{port}" for port in ports]
@@ -37,6 +38,7 @@ class EtcdCluster(Servers):
         members = ",".join(f"e{number}={peer}" for number, peer in enumerate(peers))
         home = directory / "etcd"
         home.mkdir()
+
         commands = []
         for number, (address, port) in enumerate(zip(self.addresses, hardware.dialed_ports, strict=True)):
             client = f"{scheme}://{address}"
@@ -51,6 +53,7 @@ class EtcdCluster(Servers):
                 command += ["--cert-file", cert, "--key-file", key, "--peer-cert-file", cert, "--peer-key-file", key]
                 command += ["--peer-client-cert-auth", "--peer-trusted-ca-file", str(pki.ca)]
             commands.append([*hardware.command_prefixes[number], *command])
+
         super().__init__(commands, home / "log")
         self.start_and_wait(self.leader)
 

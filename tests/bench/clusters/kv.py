@@ -21,7 +21,7 @@ class KvCluster:
         """`options` are those of `bring_up`."""
         self.version = f"kvstore {__version__}{_commit_suffix()}"
         try:
-            self.cluster = bring_up(directory / "kvstore", 3, redis=True, etcd=True, **options)
+            self.cluster = bring_up(directory / "kvstore", nodes=3, redis=True, etcd=True, **options)
         except BaseException:
             # A failed start leaves its processes running.
             Cluster.open(directory / "kvstore").down()

@@ -41,17 +41,19 @@ class NatsCluster(Servers):
             raise NotAvailable(
                 f"NATS {version[0][1:]} has no `sync_interval: always`, 2.10 has (Debian 13: nats-server)"
             )
+
         synced = self.prefers_fsync and supports_fsync
         self.version = f"NATS {version[0][1:]}"
-        self.notes = f"JetStream {self.storage_kind}, 3 replicas, file storage; " + (
-            "an fsync before each acknowledgment" if synced else "no fsync before an acknowledgment"
-        )
-        ports = free_ports(9)
+        durability = "an fsync before each acknowledgment" if synced else "no fsync before an acknowledgment"
+        self.notes = f"JetStream {self.storage_kind}, 3 replicas, file storage; {durability}"
+
+        ports = free_ports(9)  # three each for clients, routes and monitoring
         self.addresses = [f"{HOST}:{port}" for port in ports[:3]]
         self._monitors = [f"http://{HOST}:{port}" for port in ports[6:]]
         routes = ", ".join(f"nats://{HOST}:{port}" for port in ports[3:6])
         home = directory / type(self).__name__
         home.mkdir()
+
         commands = []
         for number in range(3):
             config = home / f"s{number}.conf"
@@ -62,6 +64,7 @@ class NatsCluster(Servers):
                 f"cluster {{\nname: bench\nlisten: {HOST}:{ports[3 + number]}\nroutes: [{routes}]\n}}\n"
             )
             commands.append([program, "-c", str(config)])
+
         super().__init__(commands, home / "log")
         self.start_and_wait(lambda: wait_for("forming the NATS cluster", self._is_formed))
 
@@ -89,9 +92,9 @@ class NatsCluster(Servers):
 
     def _leader(self) -> Node | None:
         cluster = self._stream_cluster()
-        name = "" if cluster is None else str(cluster.get("leader", ""))
         if cluster is None:
-            name = str(self._jetstream(0, "jsz").get("meta_cluster", {}).get("leader", ""))
+            cluster = self._jetstream(0, "jsz").get("meta_cluster", {})
+        name = str(cluster.get("leader", ""))
         if not name.startswith("s"):
             return None
         return Node(int(name[1:]), self.addresses[int(name[1:])])
@@ -127,4 +130,5 @@ class DefaultStreamCluster(NatsCluster):
 class SyncedStreamCluster(DefaultStreamCluster):
     """A cluster for a stream of events, with `sync_interval: always`."""
 
-    prefers_fsync = requires_fsync = True
+    prefers_fsync = True
+    requires_fsync = True

@@ -22,6 +22,7 @@ class RedisServer(Servers):
         output = subprocess.run([program, "--version"], capture_output=True, text=True, check=True).stdout
         match = re.search(r"v=(\S+)", output)
         self.version = f"Redis {match[1] if match else 'of unknown version'}"
+
         port = free_ports(1)[0]
         self.addresses = [f"{HOST}:{port}"]
         home = directory / "redis"

@@ -28,7 +28,8 @@ class SecuredKv(KvCluster):
     """It has the settings of `kv cluster init`. `ca` is the file of its CA."""
 
     def __init__(self, directory: Path) -> None:
-        self._password, password_file = secrets.token_hex(16), directory / "root-password"
+        self._password = secrets.token_hex(16)
+        password_file = directory / "root-password"
         password_file.touch(0o600)
         password_file.write_text(self._password)
         settings = production_settings(audit_log="audit.log")
@@ -61,7 +62,8 @@ class SecuredEtcd(EtcdCluster):
 
     def add_user(self) -> str:
         """Enables auth, creates the restricted user, and returns its token."""
-        address, password = self.grpc_address(), secrets.token_hex(16)
+        address = self.grpc_address()
+        password = secrets.token_hex(16)
         start, end = (base64.b64encode(key).decode() for key in (PREFIX, prefix_end(PREFIX)))
 
         def call(method: str, **body: object) -> dict[str, str]:

@@ -26,10 +26,12 @@ class ZooKeeperCluster(Servers):
         java = find_program("java")
         if java is None or not JAR.exists():
             raise NotAvailable("ZooKeeper is not installed (Debian: zookeeper)")
-        ports = free_ports(9)
+
+        ports = free_ports(9)  # three each for clients, replication and elections
         self.addresses = [f"{HOST}:{port}" for port in ports[:3]]
         members = [f"server.{n + 1}={HOST}:{ports[3 + n]}:{ports[6 + n]}" for n in range(3)]
         home = directory / "zookeeper"
+
         commands = []
         for number in range(3):
             node_home = home / f"z{number}"
@@ -42,6 +44,7 @@ class ZooKeeperCluster(Servers):
             (node_home / "zoo.cfg").write_text("\n".join(settings) + "\n")
             command = [java, "-Xmx1000m", "-cp", f"{node_home}:{JAR}", f"-Dzookeeper.log.dir={node_home}"]
             commands.append([*command, "org.apache.zookeeper.server.quorum.QuorumPeerMain", str(node_home / "zoo.cfg")])
+
         super().__init__(commands, home / "log")
         self.start_and_wait(self.leader)
         match = re.search(r"version: (\S+?)[-,]", _server_status(self.addresses[0]) or "")

@@ -77,10 +77,14 @@ def measure_gap(writer_command: list[str], cluster: RunningCluster) -> tuple[flo
         while len(times := writer.wait(_WARMUP_S)) < _WARMUP_WRITES or times[-1] - times[0] < _WARMUP_S:
             if time.monotonic() - started > _WARMUP_S_MAX:
                 raise NotAvailable(f"only {len(times)} writes in the {_WARMUP_S_MAX:g} s before the kill")
-        killed, killed_at = cluster.leader().number, time.monotonic()
+
+        killed = cluster.leader().number
+        killed_at = time.monotonic()
         cluster.kill(killed)
+
         while True:
-            times, now = writer.wait(_RECOVERY_S / 4), time.monotonic()
+            times = writer.wait(_RECOVERY_S / 4)
+            now = time.monotonic()
             gap_s, gap_end = _longest_gap(times, killed_at)
             writing = now - times[-1] <= _RECOVERY_S
             recovered = gap_s > _GAP_S_MIN and now - gap_end > _RECOVERY_S

@@ -42,11 +42,15 @@ def _run_load(workload: Workload, driver: Driver, cluster: RunningCluster, secon
     usage = meter.read()
     if not result.operations:
         raise NotAvailable(f"no operation succeeded: {result.error}")
+
     if result.cpu_share is None:
-        generator_cores, generator_s = usage.generator_s / usage.seconds, usage.generator_s / result.total
+        generator_cores = usage.generator_s / usage.seconds
+        generator_s = usage.generator_s / result.total
     else:
-        generator_cores, generator_s = result.cpu_share, result.cpu_share * result.seconds / result.operations
+        generator_cores = result.cpu_share
+        generator_s = result.cpu_share * result.seconds / result.operations
     generator_share = generator_cores / min(result.threads, CORES)
+
     return {
         "operations": result.operations,
         "seconds": round(result.seconds, 4),

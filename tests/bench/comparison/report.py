@@ -23,7 +23,7 @@ class Metric(NamedTuple):
     factor: float = 1
 
 
-PUT_LATENCY: Final = Metric("PUT, 1 client, p50 ms", "put-1", "p50_ms", 2)
+PUT_LATENCY: Final = Metric("PUT, 1 client, p50 ms", "put-1", "p50_ms", digits=2)
 PUT_RATE: Final = Metric("PUT/s, 64 clients", "put-64", "per_second")
 GET_RATE: Final = Metric("GET/s, 64 clients", "get-64", "per_second")
 PUBLISH_RATE: Final = Metric("events published/s, 64 clients", "publish-64", "per_second")
@@ -31,9 +31,9 @@ CONSUME_RATE: Final = Metric("events consumed/s, 4 clients", "consume-4", "per_s
 
 METRICS: Final = (
     PUT_LATENCY,
-    Metric("GET, 1 client, p50 ms", "get-1", "p50_ms", 2),
+    Metric("GET, 1 client, p50 ms", "get-1", "p50_ms", digits=2),
     PUT_RATE,
-    Metric("PUT, 64 clients, p99 ms", "put-64", "p99_ms", 1),
+    Metric("PUT, 64 clients, p99 ms", "put-64", "p99_ms", digits=1),
     Metric("PUT/s, 256 clients", "put-256", "per_second"),
     Metric("PUT/s, 64 pipelines of 16", "put-64x16", "per_second"),
     GET_RATE,
@@ -41,14 +41,14 @@ METRICS: Final = (
     Metric("CPU of all nodes per PUT, 64 clients, us", "put-64", "server_cpu_us"),
     Metric("CPU of all nodes per GET, 64 clients, us", "get-64", "server_cpu_us"),
     PUBLISH_RATE,
-    Metric("publishing, 64 clients, p99 ms", "publish-64", "p99_ms", 1),
+    Metric("publishing, 64 clients, p99 ms", "publish-64", "p99_ms", digits=1),
     CONSUME_RATE,
     Metric("CPU of all nodes per event published, us", "publish-64", "server_cpu_us"),
     Metric("CPU of all nodes per event consumed, us", "consume-4", "server_cpu_us"),
-    Metric("pause in writes after the leader is killed, s", FAILOVER, "gap_s", 2),
+    Metric("pause in writes after the leader is killed, s", FAILOVER, "gap_s", digits=2),
     Metric("memory of an empty node, MiB", IDLE, "rss_mib"),
     Metric("memory of a node with 10,000 keys, MiB", IDLE, "rss_loaded_mib"),
-    Metric("CPU of all idle nodes, % of a core", IDLE, "idle_cpu_share", 1, factor=100),
+    Metric("CPU of all idle nodes, % of a core", IDLE, "idle_cpu_share", digits=1, factor=100),
 )
 
 RATIO_METRICS: Final = (PUT_LATENCY, PUT_RATE, GET_RATE, PUBLISH_RATE, CONSUME_RATE)
@@ -74,9 +74,11 @@ def progress_line(row: Row) -> str:
 
 def render(rows: Sequence[Row], description: dict[str, Any]) -> str:
     """The whole report: the machine, the medians, the ratios, and notes on systems and failures."""
-    machine, rounds = description["machine"], {row["round"] for row in rows if row["work"] != IDLE}
+    machine = description["machine"]
+    rounds = {row["round"] for row in rows if row["work"] != IDLE}
     systems = [name for name in SYSTEMS if name in description["systems"]]
     medians = _medians(rows, systems)
+
     parts = [
         f"{machine['cores']} cores ({machine['cpu']}), {machine['memory_gib']} GiB, Linux {machine['kernel']}, "
         f"Python {machine['python']}, data on {machine['filesystem']}; "
@@ -121,7 +123,8 @@ def _medians(rows: Sequence[Row], systems: Sequence[str]) -> str:
 
 def _ratios(rows: Sequence[Row]) -> str:
     def cell(system: str, other: str, metric: Metric) -> str:
-        ours, theirs = values_by_round(rows, system, metric), values_by_round(rows, other, metric)
+        ours = values_by_round(rows, system, metric)
+        theirs = values_by_round(rows, other, metric)
         rounds = ours.keys() & theirs.keys()
         return markdown.ratio(map(ours.get, rounds), map(theirs.get, rounds)) if rounds else ""
 
@@ -141,6 +144,7 @@ def _notes(rows: Sequence[Row], systems: Sequence[str], description: dict[str, A
         generators = ", ".join(each["generator"] for each in group)
         remarks = "; ".join(filter(None, (group[0]["notes"], caveat)))
         notes.append(f"{group[0]['version']}: {remarks}. Load: {generators}.")
+
     notes += [f"{SYSTEMS[name].title} was skipped: {reason}." for name, reason in description["skipped"].items()]
     if limited:
         notes.append(f"{_GENERATOR_LIMITED}: the load generator was saturated, so the system may be faster.")

@@ -27,6 +27,7 @@ def _write(address: str, body: bytes, connections: dict[str, http.client.HTTPCon
         connections.pop(address, None)
         connection.close()
         return False
+
     connections[address] = connection
     return response.status == 200
 
@@ -44,6 +45,7 @@ def main() -> int:
     body = json.dumps(put_request(b"failover")).encode()
     connections: dict[str, http.client.HTTPConnection] = {}
     threading.Thread(target=_exit_at_end_of_input, daemon=True).start()
+
     failures = 0
     while True:
         if _write(addresses[failures % len(addresses)], body, connections):

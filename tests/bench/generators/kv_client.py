@@ -73,16 +73,16 @@ async def _run_load(options: _Options) -> Result:
     latency_ms = percentiles_ms(calls)
     errors = sum(tally.errors.values())
     return Result(
-        tally.total,
-        tally.seconds,
-        run.warmed + tally.total + errors,
-        latency_ms["p50"] or 0.0,
-        latency_ms["p99"] or 0.0,
-        latency_ms["worst"] or 0.0,
-        errors,
-        None if not errors else str(tally.errors.most_common(3)),
-        1,
-        tally.cpu_share,
+        operations=tally.total,
+        seconds=tally.seconds,
+        total=run.warmed + tally.total + errors,
+        p50_ms=latency_ms["p50"] or 0.0,
+        p99_ms=latency_ms["p99"] or 0.0,
+        worst_ms=latency_ms["worst"] or 0.0,
+        errors=errors,
+        error=None if not errors else str(tally.errors.most_common(3)),
+        threads=1,
+        cpu_share=tally.cpu_share,
     )
 
 
@@ -128,10 +128,18 @@ def main() -> int:
     arguments = vars(parser.parse_args())
     arguments["endpoints"] = tuple(f"http://{each}" for each in arguments["endpoints"].split(","))
     options = _Options(**arguments)
+
     if options.operation == "load":
         started = time.monotonic()
         uvloop.run(_preload(options))
-        result = Result(options.keys, time.monotonic() - started, options.keys, 0.0, 0.0, 0.0)
+        result = Result(
+            operations=options.keys,
+            seconds=time.monotonic() - started,
+            total=options.keys,
+            p50_ms=0.0,
+            p99_ms=0.0,
+            worst_ms=0.0,
+        )
     elif options.operation == "writes":
         uvloop.run(_write_until_end_of_input(options))
         return 0

@@ -34,6 +34,7 @@ def build_go(name: str, import_path: str, debian_package: str, directory: Path, 
     compiler = find_program("go")
     if compiler is None or not (_GO_PATH / "src" / import_path).exists():
         raise NotAvailable(f"the generator needs Go and a library (Debian: golang-go {debian_package})")
+
     program = directory / f"bench-{name}"
     cache = os.environ.get("GOCACHE", str(directory / "go-cache"))
     settings = {"GO111MODULE": "off", "GOPATH": str(_GO_PATH), "GOFLAGS": "", "GOCACHE": cache}
@@ -52,6 +53,7 @@ def build_c(name: str, header: str, library: str, debian_package: str, directory
     compiler = find_program("cc") or find_program("gcc")
     if compiler is None or not (Path("/usr/include") / header).exists():
         raise NotAvailable(f"the generator needs a C compiler and a library (Debian: gcc libc6-dev {debian_package})")
+
     program = directory / f"bench-{name}"
     command = [compiler, "-O2", "-DTHREADED", "-Wall", "-o", str(program), str(_SOURCES / f"{name}.c")]
     _compile([*command, f"-l{library}", "-lpthread"], dict(os.environ))
@@ -74,7 +76,7 @@ def run(
 
 def preload(command: Sequence[str], endpoints: Sequence[str], keys: int = KEYS, seconds: float = _TIMEOUT_S) -> Result:
     """Writes every key once. Raises NotAvailable if a write fails, or if it takes much longer than `seconds`."""
-    result = _run([*command, *_arguments("load", endpoints, 32, keys)], seconds)
+    result = _run([*command, *_arguments("load", endpoints, clients=32, keys=keys)], seconds)
     if result.operations != keys or result.errors:
         raise NotAvailable(f"{result.operations} of {keys} keys were written: {result.error}")
     return result
@@ -87,7 +89,7 @@ def consume(command: Sequence[str], endpoints: Sequence[str], consumers: int, ev
 
 def writer_command(command: Sequence[str], endpoints: Sequence[str]) -> list[str]:
     """The command line that runs a generator as a continuous writer (its operation `writes`)."""
-    return [*command, *_arguments("writes", endpoints, 1, KEYS)]
+    return [*command, *_arguments("writes", endpoints, clients=1, keys=KEYS)]
 
 
 def _arguments(

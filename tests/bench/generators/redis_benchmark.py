@@ -33,13 +33,16 @@ def run(workload: Workload, address: str, operations: int, words: Sequence[str] 
     program = find_program(_PROGRAM)
     if program is None:
         raise NotAvailable("redis-benchmark is not installed (Debian: redis-tools)")
+
     host, _, port = address.partition(":")
     command = [program, "-h", host, "-p", port, "-c", str(workload.clients), "-P", str(workload.pipeline), "--csv"]
     command += ["-n", str(operations), "-r", str(KEYS), "-d", str(VALUE_BYTES)]
     command += words or ["-t", "set" if workload.operation == "put" else "get"]
+
     process = subprocess.run(command, capture_output=True, text=True, check=False)
     if process.returncode:
         raise NotAvailable(f"redis-benchmark exited with {process.returncode}: {process.stderr.strip()[-200:]}")
+
     try:
         (row,) = csv.DictReader(io.StringIO(process.stdout))
         latencies_ms = (float(row[f"{name}_latency_ms"]) for name in ("p50", "p99", "max"))

@@ -62,6 +62,7 @@ def _start(
     program = find_program("wrk")
     if program is None:
         raise NotAvailable("wrk is not installed (Debian: wrk)")
+
     command = [program, "-t1", f"-c{workload.clients}", f"-d{seconds}s", "--latency", "-s", str(_SCRIPT)]
     command += ["--timeout", f"{_REQUEST_TIMEOUT_S}s"]
     command += [argument for header in headers for argument in ("-H", header)]
@@ -77,31 +78,35 @@ def _result(process: subprocess.Popen[str], workload: Workload) -> Result:
 
 
 def _parse(output: str, *, reads: bool) -> Result:
-    """Parses wrk's output. Statuses other than 2xx and 3xx count as errors, and so do reads whose responses are shorter
-    than a value.
+    """Parses wrk's output. Raises ValueError if `output` is not wrk's.
 
-    Raises ValueError if `output` is not wrk's.
+    Statuses other than 2xx and 3xx count as errors, and so do reads whose responses are shorter than a value.
     """
     summary = re.search(r"(\d+) requests in ([\d.]+)(\w+), ([\d.]+)([KMGT]?B) read", output)
     if summary is None:
         raise ValueError(f"not the output of wrk: {output!r}")
-    operations, seconds = int(summary[1]), float(summary[2]) * _UNITS_MS[summary[3]] / 1_000
+
+    operations = int(summary[1])
+    seconds = float(summary[2]) * _UNITS_MS[summary[3]] / 1_000
     read_bytes = float(summary[4]) * _UNITS_BYTES[summary[5]]
+
     refused = re.search(r"Non-2xx or 3xx responses: (\d+)", output)
     broken = re.search(r"Socket errors: connect (\d+), read (\d+), write (\d+), timeout (\d+)", output)
     errors = (int(refused[1]) if refused else 0) + (sum(map(int, broken.groups())) if broken else 0)
     error = ", ".join(match[0].strip() for match in (refused, broken) if match) or None
     if reads and operations and read_bytes < operations * VALUE_BYTES:
-        errors, error = operations, "the responses are too short to hold the values"
+        errors = operations
+        error = "the responses are too short to hold the values"
+
     return Result(
-        operations - (int(refused[1]) if refused else 0),
-        seconds,
-        operations,
-        _latency_ms(r"^\s+50%", output),
-        _latency_ms(r"^\s+99%", output),
-        _latency_ms(r"Latency(?:\s+\S+){2}", output),
-        errors,
-        error,
+        operations=operations - (int(refused[1]) if refused else 0),
+        seconds=seconds,
+        total=operations,
+        p50_ms=_latency_ms(r"^\s+50%", output),
+        p99_ms=_latency_ms(r"^\s+99%", output),
+        worst_ms=_latency_ms(r"Latency(?:\s+\S+){2}", output),
+        errors=errors,
+        error=error,
     )
 
 

@@ -53,7 +53,9 @@ class Connection(asyncio.Transport):
     def _ignore(self, *arguments: object, **options: object) -> None:
         """There is no flow control."""
 
-    set_write_buffer_limits = pause_reading = resume_reading = _ignore
+    set_write_buffer_limits = _ignore
+    pause_reading = _ignore
+    resume_reading = _ignore
 
 
 class TlsConnection(Connection):
@@ -61,7 +63,8 @@ class TlsConnection(Connection):
 
     def __init__(self, protocol: asyncio.Protocol, loop: asyncio.AbstractEventLoop, context: ssl.SSLContext) -> None:
         super().__init__(protocol, loop)
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname="localhost")
         self.write(b"")  # the first read starts the handshake
 
@@ -86,13 +89,16 @@ class CountedCluster:
         self._directory = directory
         self._pki = Pki(directory) if production else None
         self._audit: AuditLog | None = None
-        self._cluster = cluster = constant_delay_cluster(message_s=DELAY_S, thread_s=DELAY_S, segment_bytes=1 << 24)
+        cluster = constant_delay_cluster(message_s=DELAY_S, thread_s=DELAY_S, segment_bytes=1 << 24)
+        self._cluster = cluster
         cluster.start_all()
         cluster.run_for(TIMEOUT_S)
+
         for process in cluster.processes.values():
             # The simulator's invariants call the product's code, which would count.
             process.loop.after = None
             process.node.__class__ = type("UncheckedNode", (type(process.node),), {"apply": Node.apply})
+
         self._leader = cluster.processes[cluster.leader()]
         self._follower = next(process for process in cluster.processes.values() if process is not self._leader)
         self._servers = {}
@@ -107,6 +113,7 @@ class CountedCluster:
             settings |= {"tls_cert": str(cert), "tls_key": str(key), "tls_ca": str(self._pki.ca)}
         # Tracing makes requests slow in real time, and they must not be logged for that.
         config = load(settings | {"slow_request_ms": "60000"})
+
         if config.audit_log and self._audit is None:
             self._audit = AuditLog(config.audit_log, config.audit_kinds, config.name)
         gate = protocols.authenticator(config, node, self._leader.clock, self._audit)
@@ -114,8 +121,10 @@ class CountedCluster:
             await _enable_auth(node)
             claims = tokens.ShortToken(USER, node.auth.users[USER].since, gate.now_s() + config.token_seconds)
             self.token = tokens.sign(claims, node.auth.keys)
+
         info = protocols.ClusterInfo("counted", node.engine, lambda: 0)
-        tls, slow = protocols.certificates(config), protocols.slow_requests(config)
+        tls = protocols.certificates(config)
+        slow = protocols.slow_requests(config)
         self._servers[node.name] = protocols.servers(config, node, info, Metrics(), gate, tls, slow)
         for server in self._servers[node.name].values():
             server.listener.listens_elsewhere(("127.0.0.1", 1))

@@ -37,17 +37,22 @@ def measure(
     method = workload.operation.upper()
     requests = wrk.write_key_requests(cluster.topology.directory, method, level)
     headers = [] if token is None else [f"Authorization: Bearer {token}"]
+
     with closing(connect(node, None if cluster.tls is None else cluster.tls.context())) as monitor:
         _wait_for_connections(monitor, 1)
         try:
             with wrk.background_load(workload, node.http, method, requests, headers):
                 _wait_for_connections(monitor, 1 + workload.clients)
-                first, meter = _scrape(monitor), Meter(nodes.pids(cluster))
+                first = _scrape(monitor)
+                meter = Meter(nodes.pids(cluster))
                 time.sleep(seconds)
-                last, usage = _scrape(monitor), meter.read()
+                last = _scrape(monitor)
+                usage = meter.read()
         except NotAvailable as error:
             raise NotAvailable(f"{error}; responses of {node.name} by status: {_count_statuses(monitor)}") from None
-    before, after = metrics_text.read(first), metrics_text.read(last)
+
+    before = metrics_text.read(first)
+    after = metrics_text.read(last)
     if after.total("kv_tls_handshakes_total") != before.total("kv_tls_handshakes_total"):
         raise NotAvailable("a client connected during the measurement")
     return Sample.from_usage(after.total("kv_http_requests_total") - before.total("kv_http_requests_total"), usage)

@@ -27,7 +27,8 @@ def median_and_range(values: Iterable[float], digits: int = 0) -> str:
     The range is omitted if both ends print alike.
     """
     ordered = sorted(values)
-    low, high = f"{ordered[0]:,.{digits}f}", f"{ordered[-1]:,.{digits}f}"
+    low = f"{ordered[0]:,.{digits}f}"
+    high = f"{ordered[-1]:,.{digits}f}"
     return low if low == high else f"{median(ordered, digits)} ({low} to {high})"
 
 
@@ -64,9 +65,13 @@ def publish(text: str, page: Path | None, section: str) -> None:
     print(text)
     if page is None:
         return
-    begin, end = f"<!-- {section}: begin -->", f"<!-- {section}: end -->"
+
+    begin = f"<!-- {section}: begin -->"
+    end = f"<!-- {section}: end -->"
     old = page.read_text(encoding="utf-8") if page.exists() else ""
     if begin not in old or end not in old:
         old = f"{old.rstrip()}\n\n{begin}\n{end}\n".lstrip()
-    before, after = old.split(begin, 1)[0], old.split(end, 1)[1]
+
+    before = old.split(begin, 1)[0]
+    after = old.split(end, 1)[1]
     page.write_text(f"{before}{begin}\n{text.strip()}\n{end}{after}", encoding="utf-8")

@@ -66,10 +66,12 @@ class Meter:
         if self._turn_began_s is not None:
             turn_ms = 1_000 * (now_s - self._turn_began_s - self._entry_s)
             if turn_ms > self.longest.turn_ms:
-                where = ", ".join(f"{place} {1_000 * s:.0f}" for place, s in self._places_s.most_common(3))
+                where = ", ".join(f"{place} {1_000 * spent_s:.0f}" for place, spent_s in self._places_s.most_common(3))
                 self.longest = self.longest._replace(turn_ms=turn_ms, where=where)
             self.longest = self.longest._replace(entry_ms=max(self.longest.entry_ms, 1_000 * self._entry_s))
-        self._turn_began_s = self._sampled_s = now_s
+
+        self._turn_began_s = now_s
+        self._sampled_s = now_s
         self._entry_s = 0.0
         self._places_s.clear()
         asyncio.get_running_loop().call_later(_TICK_S, self.tick)
@@ -108,7 +110,8 @@ class Meter:
 
 
 def main():
-    meter, start = Meter(), Node.start
+    meter = Meter()
+    start = Node.start
 
     def metered_start(node, *arguments):
         meter.tick()
@@ -119,7 +122,8 @@ def main():
         gc.callbacks.append(meter.on_collection)
         return start(node, *arguments)
 
-    Node.start, Machine.apply = metered_start, meter.timed(Machine.apply)
+    Node.start = metered_start
+    Machine.apply = meter.timed(Machine.apply)
     try:
         runpy.run_module(KV, run_name="__main__")
     finally:

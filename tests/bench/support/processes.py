@@ -62,11 +62,11 @@ def cpu_s(pid: int) -> float:
 
 def _family_cpu_s(pid: int) -> dict[int, float]:
     """The CPU seconds, by pid, of a server and of each process that it has started, such as a busy reporter."""
-    found = {pid: cpu_s(pid)}
+    used_s = {pid: cpu_s(pid)}
     for descendant in descendants(pid)[1:]:
         with suppress(OSError):  # it has just ended
-            found[descendant] = cpu_s(descendant)
-    return found
+            used_s[descendant] = cpu_s(descendant)
+    return used_s
 
 
 def rss_mib(pid: int) -> float:
@@ -85,9 +85,8 @@ def _status_mib(pid: int, field: str) -> float:
 
 
 def _machine_cpu() -> MachineCpu:
-    user, nice, system, _idle, _iowait, irq, softirq, steal = map(
-        int, Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:9]
-    )
+    totals = Path("/proc/stat").read_text().split("\n", 1)[0]
+    user, nice, system, _idle, _iowait, irq, softirq, steal = map(int, totals.split()[1:9])
     return MachineCpu((user + nice + system + irq + softirq) / _TICKS_PER_S, steal / _TICKS_PER_S)
 
 
@@ -112,18 +111,21 @@ class Meter:
             sum(used_s - before.get(pid, 0.0) for pid, used_s in _family_cpu_s(server).items())
             for server, before in zip(self._server_pids, self._servers_s, strict=True)
         ]
-        machine, now, before = _machine_cpu(), os.times(), self._times
+        machine = _machine_cpu()
+        now = os.times()
+        before = self._times
+
         busy_s = machine.busy_s - self._machine.busy_s
         own_s = now.user + now.system - before.user - before.system
         children_s = now.children_user + now.children_system - before.children_user - before.children_system
         return Usage(
-            seconds,
-            sum(each_s),
-            each_s,
-            children_s,
-            max(0.0, busy_s - sum(each_s) - own_s - children_s) / seconds,
-            (machine.stolen_s - self._machine.stolen_s) / seconds,
-            busy_s / seconds / CORES,
+            seconds=seconds,
+            servers_s=sum(each_s),
+            servers_each_s=each_s,
+            generator_s=children_s,
+            others_share=max(0.0, busy_s - sum(each_s) - own_s - children_s) / seconds,
+            stolen_share=(machine.stolen_s - self._machine.stolen_s) / seconds,
+            busy_share=busy_s / seconds / CORES,
         )
 
 
@@ -184,6 +186,7 @@ class Servers:
         started = [process for process in self._processes if process is not None]
         for process in started:
             process.send_signal(signal.SIGTERM)
+
         deadline = time.monotonic() + _STOP_S_MAX
         for process in started:
             try:

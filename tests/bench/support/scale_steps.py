@@ -39,13 +39,13 @@ def preload(cluster: Cluster, keys: int) -> dict[str, Any]:
 
 def measure_memory(cluster: Cluster, empty_mib: list[float], keys: int) -> dict[str, Any]:
     """Each node's resident and peak memory, and the growth per key since it was empty."""
-    now = nodes.resident_mib(cluster)
-    growth = [(after - before) * 2**20 / keys for after, before in zip(now, empty_mib, strict=True)]
+    now_mib = nodes.resident_mib(cluster)
+    bytes_per_key = [(after - before) * 2**20 / keys for after, before in zip(now_mib, empty_mib, strict=True)]
     return {
         "rss_rest_mib": [round(each, 1) for each in empty_mib],
-        "rss_mib": [round(each, 1) for each in now],
+        "rss_mib": [round(each, 1) for each in now_mib],
         "rss_peak_mib": [round(peak_mib(pid), 1) for pid in nodes.pids(cluster)],
-        "bytes_per_key": round(max(growth), 1),
+        "bytes_per_key": round(max(bytes_per_key), 1),
         "disk_mib": nodes.disk_mib(cluster),
     }
 
@@ -54,13 +54,23 @@ def measure_writes(cluster: Cluster, keys: int, seconds: float) -> dict[str, Any
     """Overwrites keys at the leader: with one HTTP client, and with 64 concurrent calls in batches."""
     leader = nodes.leader(cluster)
     single = native.run(
-        [*native.KV_CLIENT, "--protocol", "http"], Workload("put", 1), [nodes.http_address(leader)], seconds, keys
+        [*native.KV_CLIENT, "--protocol", "http"],
+        Workload("put", clients=1),
+        [nodes.http_address(leader)],
+        seconds,
+        keys,
     )
+
     meter = Meter(nodes.pids(cluster))
     concurrent = native.run(
-        [*native.KV_CLIENT, "--protocol", "batch"], Workload("put", 64), [nodes.http_address(leader)], seconds, keys
+        [*native.KV_CLIENT, "--protocol", "batch"],
+        Workload("put", clients=64),
+        [nodes.http_address(leader)],
+        seconds,
+        keys,
     )
     usage = meter.read()
+
     if single.errors or concurrent.errors:
         raise NotAvailable(f"writes failed: {single.error or concurrent.error}")
     return {
@@ -82,10 +92,12 @@ def measure_snapshot(cluster: Cluster) -> dict[str, Any]:
 async def _snapshot(leader: NodeSpec) -> dict[str, Any]:
     async with AsyncClient([leader.http]) as client:
         await client.put(b"key0", b"x" * VALUE_BYTES)
+
     connection = await Connection.open(leader.http_port)
     idle = asyncio.Event()
     asyncio.get_running_loop().call_later(PROBE_IDLE_S, idle.set)
     before_ms = await _probe(connection, idle)
+
     ended = asyncio.Event()
     probe = asyncio.create_task(_probe(connection, ended))
     started = time.monotonic()
@@ -96,6 +108,7 @@ async def _snapshot(leader: NodeSpec) -> dict[str, Any]:
         ended.set()
         during_ms = await probe
         connection.close()
+
     return {
         "snapshot_seconds": round(seconds, 3),
         "idle_probe_ms": _percentiles(before_ms),
@@ -157,6 +170,7 @@ def measure_join(cluster: Cluster, directory: Path) -> dict[str, Any]:
     """The seconds that a new, empty member takes from its start until it is promoted to voter."""
     http, peer = (f"{HOST}:{port}" for port in free_ports(2))
     asyncio.run(_add_member(cluster, peer))
+
     command = [sys.executable, "-m", "kvcli", "serve", "--name", NEW_MEMBER, "--data-dir", str(directory / NEW_MEMBER)]
     command += ["--listen", http, "--listen-peer", peer, "--join", cluster.endpoints[0]]
     with (directory / "log").open("ab") as log:

@@ -55,7 +55,8 @@ class Server(Servers, ABC):
         wait_for("background work", lambda: self._is_idle() or None, TIMEOUT_S)
 
     def _is_idle(self) -> bool:
-        before_s, written = cpu_s(self.pids[0]), self.written_bytes()
+        before_s = cpu_s(self.pids[0])
+        written = self.written_bytes()
         time.sleep(_IDLE_WINDOW_S)
         return cpu_s(self.pids[0]) - before_s < _IDLE_WINDOW_S * _IDLE_CPU_SHARE_MAX and self.written_bytes() == written
 
@@ -65,7 +66,7 @@ class RedisProtocolServer(Server):
 
     def __init__(self, command: list[str], port: int, directory: Path) -> None:
         super().__init__([command], directory / "log")
-        self.client = redis.Redis(HOST, port, socket_timeout=TIMEOUT_S, retry=Retry(NoBackoff(), 0))
+        self.client = redis.Redis(HOST, port, socket_timeout=TIMEOUT_S, retry=Retry(NoBackoff(), retries=0))
 
     def put(self, values: dict[bytes, bytes]) -> None:
         self.client.mset(values)
@@ -122,6 +123,7 @@ class Etcd(Server):
         command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
         command += ["--quota-backend-bytes", str(8 << 30), "--max-txn-ops", "10000"]
         super().__init__([command], directory / "log")
+
         backoff = [(f"grpc.{which}_reconnect_backoff_ms", 100) for which in ("initial", "max")]
         self._channel = grpc.insecure_channel(client.removeprefix("http://"), [("grpc.enable_http_proxy", 0), *backoff])
 

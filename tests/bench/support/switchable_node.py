@@ -57,7 +57,8 @@ PATCHES = {
 
 
 def main():
-    switch, active = Path(os.environ[SWITCH_VARIABLE]), ExitStack()
+    switch = Path(os.environ[SWITCH_VARIABLE])
+    active = ExitStack()
 
     def on_signal(_signal, _frame):
         active.close()

@@ -24,15 +24,15 @@ class Workload(NamedTuple):
 
 
 WORKLOADS: Final = {
-    "put-1": Workload("put", 1),
-    "put-64": Workload("put", 64),
-    "put-256": Workload("put", 256),
-    "get-1": Workload("get", 1),
-    "get-64": Workload("get", 64),
-    "stale-64": Workload("stale", 64),
-    "put-64x16": Workload("put", 64, pipeline=16),
-    "publish-64": Workload("publish", 64),
-    "consume-4": Workload("consume", 4),
+    "put-1": Workload("put", clients=1),
+    "put-64": Workload("put", clients=64),
+    "put-256": Workload("put", clients=256),
+    "get-1": Workload("get", clients=1),
+    "get-64": Workload("get", clients=64),
+    "stale-64": Workload("stale", clients=64),
+    "put-64x16": Workload("put", clients=64, pipeline=16),
+    "publish-64": Workload("publish", clients=64),
+    "consume-4": Workload("consume", clients=4),
 }
 EVENT_WORKLOADS: Final = frozenset(name for name, each in WORKLOADS.items() if each.operation in ("publish", "consume"))
 KEY_WORKLOADS: Final = frozenset(WORKLOADS) - EVENT_WORKLOADS

@@ -30,7 +30,8 @@ class JetStream(_StreamDriver):
     generator = "nats.go"
 
     def build(self) -> list[str]:
-        library, package = "github.com/nats-io/nats.go", "golang-github-nats-io-go-nats-dev"
+        library = "github.com/nats-io/nats.go"
+        package = "golang-github-nats-io-go-nats-dev"
         return native.build_go("nats_events", library, package, self.directory, "batches.go")
 
 
@@ -40,7 +41,8 @@ class KvstoreStream(_StreamDriver):
     generator = "redigo"
 
     def build(self) -> list[str]:
-        library, package = "github.com/gomodule/redigo", "golang-github-gomodule-redigo-dev"
+        library = "github.com/gomodule/redigo"
+        package = "golang-github-gomodule-redigo-dev"
         return native.build_go("redis_events", library, package, self.directory, "batches.go")
 
     def address(self, node: Node) -> str:
