@@ -48,10 +48,12 @@ COMMANDS = {
     "workers": ("--rounds 1 --seconds 1", r"PUT \| one node, one worker \| [1-9]"),
 }
 PROGRAMS = {
+    "eviction": ("redis-server",),
     "failover": ("etcd", "strace"),
     "large_store": ("etcd", "etcdctl"),
     "latency": ("go", "etcd", "strace"),
     "limping": ("etcd", "nft", "strace"),
+    "pipelines": ("redis-server", "redis-benchmark"),
     "production": ("go", "etcd"),
     "scripts": ("redis-server", "redis-benchmark"),
 }
