@@ -30,7 +30,8 @@ from tests.support.fakes.faulty_servers import flaky_proxy, never_respond, raw_s
 from tests.support.servers.http_server import HttpFixture, check_golden
 from tests.support.servers.memory_store import MemoryStore
 
-JSON, MSGPACK = "application/json", "application/msgpack"
+JSON = "application/json"
+MSGPACK = "application/msgpack"
 
 
 async def post_batch(node: HttpFixture, ops: list[dict[str, Any]], target: str = "/v1/batch", **members: Any) -> Any:
@@ -54,8 +55,11 @@ class TestRoute:
         ]
         body = json.dumps({"ops": ops}).encode()
         await node.request("PUT", "/v1/kv/before", body=b"0")  # a read need not see the writes of its own batch
+
         reply = await node.request("POST", "/v1/batch", "X-Request-Id: r1", body=body)
         check_golden("batch", reply)
+
+        # The same operations, one at a time, on a second server.
         other = HttpFixture()
         await other.server.start()
         await other.request("PUT", "/v1/kv/before", body=b"0")
@@ -69,8 +73,10 @@ class TestRoute:
             await other.request("DELETE", "/v1/kv/a", 'If-Match: "2"'),
             await other.request("DELETE", "/v1/kv/absent"),
         ]
+
         expected = [each.json | ({"request_id": None} if "request_id" in each.json else {}) for each in alone]
         assert reply.json["results"] == expected
+
         for conn in other.connections:
             conn.writer.close()
         await other.server.close()
@@ -79,7 +85,9 @@ class TestRoute:
         body = msgspec.msgpack.encode(
             {"ops": [{"op": "put", "key": b"\xff", "value": b"\x00"}, {"op": "get", "key_base64": "/w=="}]}
         )
+
         reply = await node.request("POST", "/v1/batch", f"Content-Type: {MSGPACK}", f"Accept: {MSGPACK}", body=body)
+
         written, read = msgspec.msgpack.decode(reply.body)["results"]
         assert (reply.status, reply.headers["Content-Type"]) == (200, MSGPACK)
         assert (written["key_base64"], written["revision"]) == ("/w==", 1)
@@ -89,7 +97,7 @@ class TestRoute:
         ops = [{"op": "put", "key": "a", "value": ""}, {"op": "put", "key": "b", "value": "", "level": "all"}]
         results = await post_batch(node, ops, "/v1/batch?level=one&timeout_ms=900")
         assert [(each["level"], each["outcome"]) for each in results] == [("one", "pending"), ("all", "committed")]
-        assert [0 < call[-1] <= 0.9 for call in node.store.calls] == [True, True]
+        assert [0 < timeout_s <= 0.9 for *_, timeout_s in node.store.calls] == [True, True]
 
     async def test_writes_with_a_session_or_idempotency_key_are_applied_once(self, node: HttpFixture) -> None:
         session = (await node.request("POST", "/v1/sessions")).json["session"]
@@ -98,14 +106,17 @@ class TestRoute:
             {"op": "put", "key": "s", "value": "2", "sequence": 2},
             {"op": "put", "key": "k", "value": "1", "idempotency_key": "mine"},
         ]
+
         first = await post_batch(node, ops, session=session, floor=1)
         assert await post_batch(node, ops, session=session, floor=1) == first
         assert node.store.revision == 3
+
         ops[2]["value"] = "other"
         ops[1]["sequence"] = 3
         results = await post_batch(node, ops, session=session, floor=3)
         # The first sequence is below the floor, which is refused as a bad request.
         assert [each.get("code") for each in results] == ["bad_request", None, "idempotency_conflict"]
+
         late = await post_batch(
             node, [{"op": "put", "key": "s", "value": "2", "sequence": 2}], session=session, floor=2
         )
@@ -125,7 +136,9 @@ class TestRoute:
             {"op": "put", "key": "k", "value": "x", "idempotency_key": ""},
             {"op": "put", "key": "good", "value": "x"},
         ]
+
         results = await post_batch(node, ops)
+
         assert [(each.get("status"), each.get("outcome")) for each in results] == [
             (400, "not_applied"),
             (400, None),
@@ -174,14 +187,17 @@ class TestRoute:
         ops = [{"op": "put", "key": 7, "value": b"x"}, {"op": "put", "key": b"k", "value": [1]}]
         ops.append({"op": "put", "key_base64": "?", "value": b"x"})
         body = msgspec.msgpack.encode({"ops": ops})
+
         reply = await node.request("POST", "/v1/batch", f"Content-Type: {MSGPACK}", body=body)
         assert [each["status"] for each in reply.json["results"]] == [400, 400, 400]
 
     async def test_batch_limits_are_enforced(self, node: HttpFixture) -> None:
         ops_max = limits.BATCH_OPS_MAX
         assert len(await post_batch(node, [{"op": "get", "key": "k"}] * ops_max)) == ops_max
+
         body = json.dumps({"ops": [{"op": "get", "key": "k"}] * (ops_max + 1)}).encode()
         assert (await node.request("POST", "/v1/batch", body=body)).status == 400
+
         reply = await node.request("POST", "/v1/batch", f"Content-Length: {limits.BATCH_BODY_BYTES_MAX + 1}")
         assert (reply.status, reply.json["outcome"]) == (413, "not_applied")
         assert await post_batch(node, []) == []
@@ -204,6 +220,7 @@ class TestClientBatch:
     async def test_results_match_single_calls_in_operation_order(self, endpoint: str) -> None:
         async with AsyncClient([endpoint]) as client:
             first = await client.put(b"a", b"1")
+
             results = await client.batch(
                 [
                     Get(b"a"),
@@ -221,6 +238,7 @@ class TestClientBatch:
                     Put(b"k", b"v", idempotency_key=" "),
                 ]
             )
+
             assert [type(each) for each in results] == [
                 Record,
                 WriteResult,
@@ -239,10 +257,9 @@ class TestClientBatch:
             assert isinstance(results[0], Record)
             assert results[0].value in (b"1", b"2")
             assert isinstance(results[5], WriteResult)
-            assert (results[5].outcome, (await client.receipt(results[5].receipt or "")).state) == (
-                "pending",
-                "pending",
-            )
+            receipt = await client.receipt(results[5].receipt or "")
+            assert (results[5].outcome, receipt.state) == ("pending", "pending")
+
             assert await client.batch([]) == []
 
     async def test_batch_larger_than_one_request_is_split(
@@ -252,8 +269,10 @@ class TestClientBatch:
         async with AsyncClient([endpoint], timeout_s=60) as client:
             results = await client.batch([Put(key, key) for key in keys])
             assert all(isinstance(each, WriteResult) for each in results)
+
             found = await client.batch([Get(key) for key in keys])
             assert [each.value for each in found if isinstance(each, Record)] == keys
+
         assert store.revision == 12_000
         assert max(batch_sizes) <= limits.CLIENT_BATCH_OPS_MAX
         assert store.machine.sessions_open == 0
@@ -268,6 +287,7 @@ class TestClientBatch:
             await client.put(b"k", b"v")
             monkeypatch.setattr("kvstore.http.batch.execute_batch", refuse_as_too_large)
             record, absent = await client.batch([Get(b"k"), Get(b"absent")])
+
         assert isinstance(record, Record)
         assert (record.value, absent) == (b"v", None)
 
@@ -275,6 +295,7 @@ class TestClientBatch:
         async with AsyncClient([endpoint]) as one, AsyncClient([endpoint]) as other:
             op = Put(b"k", b"v", if_absent=True, idempotency_key="order 66-ü")
             assert await one.batch([op]) == await other.batch([op])
+
             (conflict,) = await other.batch([op._replace(value=b"w")])
             assert isinstance(conflict, IdempotencyConflict)
         assert store.revision == 1
@@ -283,6 +304,7 @@ class TestClientBatch:
         async with AsyncClient([endpoint]) as client:
             await client.batch([Put(b"k", b"1")])
             store.advance_log_time(600_001)
+
             results = await client.batch([Put(b"k", b"2"), Put(b"l", b"2")])
             assert all(isinstance(each, WriteResult) for each in results)
         assert store.revision == 3
@@ -295,6 +317,7 @@ class TestClientBatch:
 
         async with raw_server(drop) as endpoint, AsyncClient([endpoint], sessions=False) as client:
             results = await client.batch([Put(b"a", b"1"), Put(b"b", b"1")])
+
         assert [type(each) for each in results] == [ConnectionLost, ConnectionLost]
         assert len(arrived) == 1
         assert results[0] is not results[1]
@@ -305,6 +328,7 @@ class TestClientBatch:
                 put, one, get = await client.batch(
                     [Put(b"a", b"1"), Put(b"a", b"1", level="one"), Get(b"a")], timeout_s=0.3
                 )
+
         assert isinstance(put, DeadlineExceeded)
         assert isinstance(one, DeadlineExceeded)
         assert isinstance(get, DeadlineExceeded)
@@ -315,6 +339,7 @@ class TestClientBatch:
             await client.put(b"k", b"v")
             store.fail = NoQuorum("lost")
             results = await client.batch([Put(b"a", b"1"), Get(b"k")])
+
         assert all(isinstance(each, NoQuorum) for each in results)
         assert [each.outcome for each in results if isinstance(each, KvError)] == ["not_applied", None]
 
@@ -326,13 +351,17 @@ class TestAutomaticBatching:
         async with AsyncClient([endpoint], batching=True) as client:
             written = await asyncio.gather(*(client.put(b"k%d" % number, b"v") for number in range(50)))
             assert sorted(each.revision or 0 for each in written) == list(range(1, 51))
+
             values = await asyncio.gather(*(client.get_value(b"k%d" % number) for number in range(51)))
             assert values == [b"v"] * 50 + [None]
+
             read, gone = await asyncio.gather(client.get(b"k0"), client.delete(b"k1"))
             assert read is not None
             assert gone.revision == 51
+
             with pytest.raises(PreconditionFailed):
                 await client.put(b"k0", b"w", if_absent=True)
+
         # Many reads are sent in two halves, so that the cluster always has a batch to work on.
         assert batch_sizes[:3] == [50, 25, 26]
 
@@ -350,6 +379,7 @@ class TestAutomaticBatching:
                 return loop.time() - started
 
             short, long = await asyncio.gather(seconds_until_timeout(0.2), seconds_until_timeout(1.0))
+
         assert short < 0.9 <= long
 
     async def test_refused_call_does_not_affect_the_others(self, endpoint: str, store: MemoryStore) -> None:
@@ -361,6 +391,7 @@ class TestAutomaticBatching:
                 client.put(b"k", b"v"),
                 return_exceptions=True,
             )
+
         assert [type(each) for each in results] == [BadRequest, BadRequest, TooLarge, WriteResult]
 
     async def test_cancelled_caller_does_not_cancel_the_others(self, endpoint: str, store: MemoryStore) -> None:
@@ -370,9 +401,11 @@ class TestAutomaticBatching:
             await store.entered.wait()
             unsent = asyncio.create_task(client.put(b"c", b"v"))
             await asyncio.sleep(0)
+
             first.cancel()
             unsent.cancel()
             store.gate.set()
+
             assert (await second).outcome == "committed"
             with pytest.raises(asyncio.CancelledError):
                 await first
@@ -385,7 +418,9 @@ class TestAutomaticBatching:
         await store.entered.wait()
         unsent = asyncio.create_task(client.get(b"a"))
         await asyncio.sleep(0)
+
         await client.close()
+
         for each in (sent, unsent):
             with pytest.raises(ConnectionLost):
                 await each
@@ -405,10 +440,11 @@ class TestAutomaticBatching:
                 revision = (await client.put(key, b"%d" % number, if_revision=revision)).revision
 
         async with contextlib.AsyncExitStack() as stack:
-            lines = [await stack.enter_async_context(flaky_proxy(endpoint, rng, 0.3)) for _ in range(2)]
-            client = await stack.enter_async_context(AsyncClient(lines, timeout_s=20, batching=True))
+            proxies = [await stack.enter_async_context(flaky_proxy(endpoint, rng, 0.3)) for _ in range(2)]
+            client = await stack.enter_async_context(AsyncClient(proxies, timeout_s=20, batching=True))
             keys = [b"counter/%d" % number for number in range(8)]
             await asyncio.gather(*(count(client, key) for key in keys))
             assert client.retries > 10
+
         found = {key: (record.value, record.version) for key, record in store.records.items()}
         assert found == dict.fromkeys(keys, (b"%d" % increments, increments + 1))

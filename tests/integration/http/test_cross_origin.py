@@ -15,8 +15,11 @@ from kvstore.telemetry.metrics import Metrics
 from tests.support.servers.http_server import HttpFixture
 
 ROUTE_BY_NAME = {f"{route.method} {route.path}": route for route in ROUTES}
-READ, WRITE, PAGE = ROUTE_BY_NAME["GET /v1/kv/{key}"], ROUTE_BY_NAME["PUT /v1/kv/{key}"], ROUTE_BY_NAME["GET /ui"]
-LOOPBACK, NON_LOOPBACK = Address("127.0.0.1", 8480), Address("10.0.0.5", 8480)
+READ = ROUTE_BY_NAME["GET /v1/kv/{key}"]
+WRITE = ROUTE_BY_NAME["PUT /v1/kv/{key}"]
+PAGE = ROUTE_BY_NAME["GET /ui"]
+LOOPBACK = Address("127.0.0.1", 8480)
+NON_LOOPBACK = Address("10.0.0.5", 8480)
 OWN_HOST = "127.0.0.1:8480"
 FOREIGN_ORIGIN = "http://evil.example"
 BROWSER_HEADERS = {"Accept-Language": "en"}
@@ -32,9 +35,9 @@ def refusal(guard: CrossOrigin, route: Any, host: str, **headers: str) -> str | 
     return None
 
 
-@pytest.mark.parametrize("listen", [LOOPBACK, NON_LOOPBACK])
+@pytest.mark.parametrize("listen", [LOOPBACK, NON_LOOPBACK], ids=["loopback", "not loopback"])
 def test_sec_fetch_site_header_takes_precedence_when_present(listen: Address) -> None:
-    guard = CrossOrigin(listen, (), ())
+    guard = CrossOrigin(listen, allowed_hosts=(), allowed_origins=())
     for site, refused in (
         ("same-origin", False),
         ("none", False),
@@ -51,8 +54,9 @@ def test_sec_fetch_site_header_takes_precedence_when_present(listen: Address) ->
 
 
 def test_link_followed_by_a_user_may_read_but_not_write() -> None:
-    guard = CrossOrigin(LOOPBACK, (), ())
+    guard = CrossOrigin(LOOPBACK, allowed_hosts=(), allowed_origins=())
     link = {"Sec_Fetch_Site": "cross-site", "Sec_Fetch_Mode": "navigate", "Sec_Fetch_Dest": "document"}
+
     assert refusal(guard, PAGE, OWN_HOST, **link) is None
     assert refusal(guard, READ, OWN_HOST, **link, Sec_Fetch_User="?1") is None
     assert refusal(guard, READ, OWN_HOST, **link) is not None
@@ -80,36 +84,44 @@ def test_link_followed_by_a_user_may_read_but_not_write() -> None:
         (NON_LOOPBACK, "kv1.example:8480", "http://kv1.example:8480", None),
         (NON_LOOPBACK, "kv1.example:8480", FOREIGN_ORIGIN, f"--allowed-origins {FOREIGN_ORIGIN}"),
     ],
+    ids=str,
 )
 def test_without_sec_fetch_site_origin_must_match_a_valid_host(
     listen: Address, host: str, origin: str, option: str | None
 ) -> None:
-    reason = refusal(CrossOrigin(listen, (), ()), WRITE, host, Origin=origin)
-    assert reason is None if option is None else (reason or "").endswith(option), reason
+    reason = refusal(CrossOrigin(listen, allowed_hosts=(), allowed_origins=()), WRITE, host, Origin=origin)
+
+    if option is None:
+        assert reason is None
+    else:
+        assert (reason or "").endswith(option), reason
 
 
 def test_dns_rebinding_page_reads_nothing() -> None:
     """A same-origin read has no Origin header, and over plain http no Sec-Fetch-Site either."""
-    guard = CrossOrigin(LOOPBACK, (), ())
+    guard = CrossOrigin(LOOPBACK, allowed_hosts=(), allowed_origins=())
     for language in ("en", "*", ""):
         reason = refusal(guard, READ, "evil.example:8480", Accept_Language=language)
         assert reason is not None
         assert reason.endswith("--allowed-hosts evil.example")
+
     assert refusal(guard, READ, OWN_HOST) is None
-    assert refusal(CrossOrigin(NON_LOOPBACK, (), ()), READ, "kv1.example") is None
+    assert refusal(CrossOrigin(NON_LOOPBACK, allowed_hosts=(), allowed_origins=()), READ, "kv1.example") is None
     assert refusal(guard, READ, "kv.test", Sec_Fetch_Mode="cors", Accept_Language="*") is None  # fetch of Node.js
 
 
 def test_allowed_names_and_origins_are_accepted() -> None:
-    guard = CrossOrigin(LOOPBACK, ("kv.example",), ("http://dash.example:3000",))
+    guard = CrossOrigin(LOOPBACK, allowed_hosts=("kv.example",), allowed_origins=("http://dash.example:3000",))
     assert refusal(guard, READ, "kv.example") is None
     assert refusal(guard, WRITE, "kv.example:81", Origin="http://kv.example:81") is None
     assert refusal(guard, WRITE, OWN_HOST, Origin="http://Dash.example:3000", Sec_Fetch_Site="cross-site") is None
+
     # The node's own page behind a proxy, which may or may not forward the host name.
     assert refusal(guard, WRITE, OWN_HOST, Origin="http://dash.example:3000") is None
     assert refusal(guard, READ, "dash.example:3000") is None
     assert refusal(guard, WRITE, OWN_HOST, Origin="http://dash.example") is not None
-    elsewhere = CrossOrigin(NON_LOOPBACK, ("kv.example",), ())
+
+    elsewhere = CrossOrigin(NON_LOOPBACK, allowed_hosts=("kv.example",), allowed_origins=())
     assert refusal(elsewhere, READ, "kv.example") is None
     assert refusal(elsewhere, READ, "evil.example") is not None
 
@@ -130,9 +142,10 @@ async def test_cross_site_request_is_not_executed(node: HttpFixture, extra_heade
         assert f"--allowed-origins {FOREIGN_ORIGIN}" in refused.json["detail"]
     assert node.store.calls == []
     assert not node.store.records
-    own = "{}:{}".format(*node.server.address)
+
+    own_host = "{}:{}".format(*node.server.address)
     conn = await node.connect()
-    head = f"PUT /v1/kv/a HTTP/1.1\r\nHost: {own}\r\nOrigin: http://{own}\r\nContent-Length: 1\r\n\r\n"
+    head = f"PUT /v1/kv/a HTTP/1.1\r\nHost: {own_host}\r\nOrigin: http://{own_host}\r\nContent-Length: 1\r\n\r\n"
     await conn.send(head.encode() + b"1")
     assert (await conn.reply()).status == 200
 
@@ -142,6 +155,7 @@ async def test_allowed_origin_may_read_its_responses() -> None:
     node = HttpFixture()
     node.server = HttpServer(node.store, Metrics(), listen=("127.0.0.1", 0), allowed_origins=(dashboard,))
     await node.server.start()
+
     try:
         preflight_headers = (
             "Access-Control-Request-Method: PUT\r\nAccess-Control-Request-Headers: authorization,if-match"
@@ -151,12 +165,11 @@ async def test_allowed_origin_may_read_its_responses() -> None:
         assert preflight.headers["Access-Control-Allow-Origin"] == dashboard
         assert "PUT" in preflight.headers["Access-Control-Allow-Methods"]
         assert preflight.headers["Access-Control-Allow-Headers"] == "authorization,if-match"
+
         put = await node.request("PUT", "/v1/kv/a", f"Origin: {dashboard}", "Sec-Fetch-Site: cross-site", body=b"1")
-        assert (put.status, put.headers["Access-Control-Allow-Origin"], put.headers["Vary"]) == (
-            200,
-            dashboard,
-            "Origin",
-        )
+        assert put.status == 200
+        assert (put.headers["Access-Control-Allow-Origin"], put.headers["Vary"]) == (dashboard, "Origin")
+
         for origin in (FOREIGN_ORIGIN, "null"):
             other = await node.request("OPTIONS", "/v1/kv/a", f"Origin: {origin}", preflight_headers)
             assert other.status == 405

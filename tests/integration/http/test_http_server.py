@@ -17,6 +17,7 @@ from tests.support.servers.http_server import HttpFixture, check_golden
 async def test_responses_have_the_expected_shapes(node: HttpFixture) -> None:
     conn = await node.connect()
     request_id_header = "X-Request-Id: golden-1"
+
     check_golden("put", await conn.request("PUT", "/v1/kv/caf%C3%A9?level=all", request_id_header, body=b"au lait"))
     check_golden("put_key_base64", await conn.request("PUT", "/v1/kv/%ff%00", request_id_header, body=b"\xfe"))
     check_golden("record", await conn.request("GET", "/v1/kv/caf%C3%A9", request_id_header, "Accept: application/json"))
@@ -28,9 +29,11 @@ async def test_responses_have_the_expected_shapes(node: HttpFixture) -> None:
     check_golden("range_count_only", await conn.request("GET", "/v1/kv?count_only=true", request_id_header))
     check_golden("delete", await conn.request("DELETE", "/v1/kv/caf%C3%A9", request_id_header))
     check_golden("cluster", await conn.request("GET", "/v1/cluster", request_id_header))
+
     check_golden("problem_read_absent", await conn.request("GET", "/v1/kv/caf%C3%A9", request_id_header))
     check_golden("problem_delete_absent", await conn.request("DELETE", "/v1/kv/caf%C3%A9", request_id_header))
     check_golden("problem_bad_level", await conn.request("PUT", "/v1/kv/a?level=MOST", request_id_header, body=b"v"))
+
     check_golden("put_one", await conn.request("PUT", "/v1/kv/new?level=one", request_id_header, body=b"soon"))
     check_golden("delete_one", await conn.request("DELETE", "/v1/kv/gone?level=one", request_id_header))
     check_golden(
@@ -38,18 +41,22 @@ async def test_responses_have_the_expected_shapes(node: HttpFixture) -> None:
         await conn.request("GET", "/v1/kv/new?level=one", request_id_header, "Accept: application/json"),
     )
     check_golden("receipt_pending", await conn.request("GET", "/v1/receipts/n1.e1.1", request_id_header))
+
     node.store.commit_pending()
     check_golden("receipt_committed", await conn.request("GET", "/v1/receipts/n1.e1.1", request_id_header))
     check_golden("receipt_unknown", await conn.request("GET", "/v1/receipts/n1.e1.9", request_id_header))
+
     check_golden("session_opened", await conn.request("POST", "/v1/sessions", request_id_header))
     check_golden("session_closed", await conn.request("DELETE", "/v1/sessions/1", request_id_header))
     check_golden(
         "problem_expired", await conn.request("PUT", "/v1/kv/a", request_id_header, "KV-Session: 1/1/1", body=b"v")
     )
+
     await conn.request("PUT", "/v1/kv/b", "Idempotency-Key: k1", body=b"v")
     check_golden(
         "problem_conflict", await conn.request("PUT", "/v1/kv/b", request_id_header, "Idempotency-Key: k1", body=b"w")
     )
+
     node.store.fail = Divergence("n1 and n2 hold different content of this key", level="all", read=True)
     check_golden("problem_divergence", await conn.request("GET", "/v1/kv/a?level=all", request_id_header))
     node.store.fail = NoQuorum("1 of 3 voters can be reached", leader=None, retry_after_s=0.2)
@@ -66,6 +73,7 @@ async def test_value_round_trips_with_all_headers(node: HttpFixture) -> None:
     assert (await conn.request("PUT", "/v1/kv/a", body=b"first")).status == 200
     put = await conn.request("PUT", "/v1/kv/a", body=value)
     assert put.headers["ETag"] == '"2"'
+
     got = await conn.request("GET", "/v1/kv/a")
     assert (got.status, got.body) == (200, value)
     expected = {
@@ -78,6 +86,7 @@ async def test_value_round_trips_with_all_headers(node: HttpFixture) -> None:
         "KV-Stamp": "1700000000000.2.n1.0",
     }
     assert {name: got.headers[name] for name in expected} == expected
+
     head = await conn.request("HEAD", "/v1/kv/a")
     assert (head.status, head.body, head.headers["Content-Length"]) == (200, b"", "256")
     assert {name: head.headers[name] for name in expected} == expected
@@ -169,11 +178,13 @@ async def test_percent_encoded_keys_round_trip(node: HttpFixture, raw: bytes, ke
         ("GET", "/livez", tuple(f"H{i}: x" for i in range(100)), 400, "bad_request"),
         ("GET", "/livez", ("H: " + "x" * 20_000,), 400, "bad_request"),
     ],
+    ids=lambda value: (", ".join(value) if isinstance(value, tuple) else str(value))[:40],
 )
 async def test_bad_request_gets_a_problem_response_and_the_server_continues(
     node: HttpFixture, method: str, target: str, lines: tuple[str, ...], status: int, code: str
 ) -> None:
     reply = await node.request(method, target, *lines, body=b"v" if method == "PUT" else None)
+
     assert (reply.status, reply.headers["Content-Type"]) == (status, "application/problem+json")
     problem = reply.json
     assert (problem["code"], problem["status"]) == (code, status)
@@ -194,6 +205,7 @@ async def test_conditions_reach_the_store(node: HttpFixture) -> None:
     assert (await conn.request("PUT", "/v1/kv/a", "If-None-Match: *", body=b"1")).status == 200
     assert (await conn.request("PUT", "/v1/kv/a", "If-None-Match: *", body=b"2")).status == 412
     assert (await conn.request("PUT", "/v1/kv/a", 'If-Match: "1"', body=b"2")).status == 200
+
     failed = await conn.request("DELETE", "/v1/kv/a", 'If-Match: "1"')
     assert (failed.status, failed.json["code"], failed.json["outcome"]) == (412, "precondition_failed", "not_applied")
     assert (await conn.request("DELETE", "/v1/kv/a", 'If-Match: "2"')).status == 200
@@ -203,21 +215,30 @@ async def test_unmodified_value_is_not_sent_again(node: HttpFixture) -> None:
     conn = await node.connect()
     for value in (b"1", b"2"):
         await conn.request("PUT", "/v1/kv/a", body=value)
+
     for line in (
         'If-None-Match: "2"',
         'If-None-Match: "1", W/"2"',
         "If-None-Match: *",
         'If-Match: "2"\r\nIf-None-Match: *',
     ):
-        known = await conn.request("GET", "/v1/kv/a", line)
-        assert (known.status, known.body, known.headers["ETag"], known.headers["KV-Revision"]) == (304, b"", '"2"', "2")
-        assert not known.headers.keys() & {"Content-Length", "Content-Type"}
+        unmodified = await conn.request("GET", "/v1/kv/a", line)
+        assert (unmodified.status, unmodified.body, unmodified.headers["ETag"], unmodified.headers["KV-Revision"]) == (
+            304,
+            b"",
+            '"2"',
+            "2",
+        )
+        assert not unmodified.headers.keys() & {"Content-Length", "Content-Type"}
         assert (await conn.request("HEAD", "/v1/kv/a", line)).status == 304
+
     for line in ('If-None-Match: "1"', 'If-Match: "2"', 'If-Match: "1", "2"', "If-Match: *"):
         assert (await conn.request("GET", "/v1/kv/a", line)).body == b"2"
+
     for line in ('If-Match: "1"', 'If-Match: W/"2"'):
-        other = await conn.request("GET", "/v1/kv/a", line)
-        assert (other.status, other.json["code"], other.json["outcome"]) == (412, "precondition_failed", None)
+        refused = await conn.request("GET", "/v1/kv/a", line)
+        assert (refused.status, refused.json["code"], refused.json["outcome"]) == (412, "precondition_failed", None)
+
     for line in ("If-None-Match: 2", 'If-None-Match: "2', "If-Match: a"):
         assert (await conn.request("GET", "/v1/kv/a", line)).status == 400
     assert (await conn.request("GET", "/v1/kv/none", "If-None-Match: *")).status == 404
@@ -233,9 +254,8 @@ async def test_responses_are_not_cacheable(node: HttpFixture) -> None:
     await node.request("PUT", "/v1/kv/a", body=b"1")
     for target in ("/v1/kv/a", "/v1/kv/none", "/v1/kv", "/v1/cluster", "/v1/leases", "/metrics", "/nowhere", "/readyz"):
         for accept in ("*/*", "application/x-ndjson"):
-            assert (await node.request("GET", target, f"Accept: {accept}")).headers["Cache-Control"] == "no-store", (
-                target
-            )
+            reply = await node.request("GET", target, f"Accept: {accept}")
+            assert reply.headers["Cache-Control"] == "no-store", target
 
 
 @pytest.mark.parametrize(
@@ -266,6 +286,7 @@ async def test_level_timeout_and_min_revision_are_passed_to_the_store(node: Http
         ("put", b"a", Level.ALL, None, None, pytest.approx(1.5, abs=1)),
         ("get", b"a", Level.ONE, 1, None, pytest.approx(limits.TIMEOUT_MS_DEFAULT / 1_000, abs=1)),
     ]
+
     node.store.calls.clear()
     assert (await conn.request("GET", "/v1/kv/a?level=one&max_staleness_ms=250")).body == b"1"
     assert (await conn.request("GET", "/v1/kv/a?level=all")).body == b"1"
@@ -282,9 +303,11 @@ async def test_level_one_write_is_accepted_with_a_receipt(node: HttpFixture) -> 
     assert put.headers["Location"] == f"/v1/receipts/{put.json['receipt']}"
     assert {"ETag", "KV-Revision", "KV-Version"}.isdisjoint(put.headers)
     assert put.headers["KV-Stamp"] == "1700000000000.1.n1.1"
+
     receipt = await conn.request("GET", put.headers["Location"])
     assert (receipt.status, receipt.json["state"]) == (200, "pending")
     assert receipt.headers["KV-Stamp"] == "1700000000000.1.n1.0"
+
     node.store.commit_pending()
     committed = (await conn.request("GET", put.headers["Location"])).json
     assert (committed["state"], committed["revision"], committed["reason"]) == ("committed", 1, None)
@@ -294,11 +317,13 @@ async def test_level_one_write_is_accepted_with_a_receipt(node: HttpFixture) -> 
 async def test_pending_value_has_no_revision_for_conditions(node: HttpFixture) -> None:
     conn = await node.connect()
     await conn.request("PUT", "/v1/kv/a?level=one", body=b"soon")
+
     got = await conn.request("GET", "/v1/kv/a?level=one")
     assert (got.status, got.body) == (200, b"soon")
     assert {"ETag", "KV-Version"}.isdisjoint(got.headers)
     assert got.headers["KV-Revision"] == "0"
     assert (await conn.request("GET", "/v1/kv/a")).status == 404
+
     assert (await conn.request("DELETE", "/v1/kv/a?level=one")).status == 202
     assert (await conn.request("GET", "/v1/kv/a?level=one")).status == 404
 
@@ -316,6 +341,7 @@ async def test_superseded_write_is_reported(node: HttpFixture) -> None:
     conn = await node.connect()
     receipt = (await conn.request("PUT", "/v1/kv/a?level=one", body=b"late")).json["receipt"]
     await conn.request("PUT", "/v1/kv/a", body=b"newer")
+
     node.store.commit_pending()
     assert (await conn.request("GET", f"/v1/receipts/{receipt}")).json["state"] == "superseded"
     assert (await conn.request("GET", "/v1/kv/a")).body == b"newer"
@@ -324,12 +350,15 @@ async def test_superseded_write_is_reported(node: HttpFixture) -> None:
 async def test_repeated_idempotency_key_returns_the_first_response(node: HttpFixture) -> None:
     conn = await node.connect()
     key = "Idempotency-Key: 2b0c-\u00fc"
+
     first = await conn.request("PUT", "/v1/kv/a", key, "If-None-Match: *", body=b"v")
     again = await conn.request("PUT", "/v1/kv/a", key, "If-None-Match: *", body=b"v")
     assert (first.status, again.status, again.json, again.headers["ETag"]) == (200, 200, first.json, '"1"')
     assert node.store.calls[0][4] == "2b0c-\u00fc".encode()
+
     other = await conn.request("PUT", "/v1/kv/a", key, body=b"w")
     assert (other.status, other.json["code"], other.json["outcome"]) == (409, "idempotency_conflict", "not_applied")
+
     removed = [await conn.request("DELETE", "/v1/kv/a", "Idempotency-Key: d") for _ in range(2)]
     assert [(reply.status, reply.json["revision"]) for reply in removed] == [(200, 2), (200, 2)]
     assert node.store.revision == 2
@@ -346,20 +375,19 @@ async def test_repeated_session_sequence_returns_the_first_response(node: HttpFi
     conn = await node.connect()
     opened = await conn.request("POST", "/v1/sessions?timeout_ms=700")
     assert (opened.status, node.store.calls) == (201, [("open_session", pytest.approx(0.7, abs=0.7))])
+
     session = opened.json["session"]
-    line = f"KV-Session: {session}/1/1"
-    first = await conn.request("PUT", "/v1/kv/a", line, "If-None-Match: *", body=b"v")
-    again = await conn.request("PUT", "/v1/kv/a", line, "If-None-Match: *", body=b"v")
+    first_sequence = f"KV-Session: {session}/1/1"
+    first = await conn.request("PUT", "/v1/kv/a", first_sequence, "If-None-Match: *", body=b"v")
+    again = await conn.request("PUT", "/v1/kv/a", first_sequence, "If-None-Match: *", body=b"v")
     assert (first.status, again.status, again.json) == (200, 200, first.json)
-    assert (await conn.request("PUT", "/v1/kv/a", line, body=b"w")).json["code"] == "idempotency_conflict"
+    assert (await conn.request("PUT", "/v1/kv/a", first_sequence, body=b"w")).json["code"] == "idempotency_conflict"
+
     assert (await conn.request("PUT", "/v1/kv/a", f"KV-Session: {session}/3/3", body=b"w")).status == 200
-    forgotten = await conn.request("PUT", "/v1/kv/a", line, "If-None-Match: *", body=b"v")
-    assert (forgotten.status, forgotten.json["code"], forgotten.json["outcome"], forgotten.json["retry_safe"]) == (
-        409,
-        "idempotency_expired",
-        "unknown",
-        False,
-    )
+    forgotten = await conn.request("PUT", "/v1/kv/a", first_sequence, "If-None-Match: *", body=b"v")
+    assert (forgotten.status, forgotten.json["code"]) == (409, "idempotency_expired")
+    assert (forgotten.json["outcome"], forgotten.json["retry_safe"]) == ("unknown", False)
+
     assert (await conn.request("DELETE", f"/v1/sessions/{session}")).status == 200
     assert (await conn.request("PUT", "/v1/kv/a", f"KV-Session: {session}/4/4", body=b"x")).json["outcome"] == "unknown"
     assert node.store.records[b"a"].value == b"w"
@@ -377,6 +405,7 @@ async def test_client_stamp_advances_the_clock_on_every_key_request(node: HttpFi
         body = b"v" if method == "PUT" else None
         reply = await conn.request(method, target, f"KV-Stamp: 1700000000000.{counter}.n2.7", body=body)
         assert int(reply.headers["KV-Stamp"].split(".")[1]) >= counter
+
     assert (await conn.request("GET", "/v1/kv/a", "KV-Stamp: 0.0..0")).headers["KV-Stamp"].startswith("1700000000000.")
 
 
@@ -387,6 +416,7 @@ async def test_msgpack_has_the_shapes_of_json(node: HttpFixture) -> None:
         packed = await conn.request(method, target, "Accept: application/msgpack", body=body)
         assert packed.headers["Content-Type"] == "application/msgpack"
         plain = await conn.request(method, target, "Accept: application/json", body=body)
+
         expected = plain.json
         if method == "PUT":
             expected |= {"revision": 1, "version": 1}
@@ -401,9 +431,11 @@ async def test_store_errors_become_problem_responses(node: HttpFixture) -> None:
     reply = await conn.request("PUT", "/v1/kv/a", body=b"v")
     assert (reply.status, reply.headers["Retry-After"], reply.json["outcome"]) == (429, "1", "not_applied")
     assert reply.headers["KV-Stamp"] == "1700000000000.0.n1.0"
+
     node.store.fail = MembersUnreachable("n3 is down", missing=("n3",), level="all", retry_after_s=2.0)
     reply = await conn.request("PUT", "/v1/kv/a?level=all", body=b"v")
     assert (reply.status, reply.headers["Retry-After"], reply.json["missing"]) == (503, "2", ["n3"])
+
     node.store.fail = DeadlineExceeded("too late")
     reply = await conn.request("PUT", "/v1/kv/a", body=b"v")
     assert (reply.status, reply.json["outcome"], reply.json["retry_safe"]) == (504, "unknown", False)
@@ -416,12 +448,14 @@ async def test_store_errors_become_problem_responses(node: HttpFixture) -> None:
 async def test_internal_error_reports_its_request_id_and_no_secrets(node: HttpFixture) -> None:
     conn = await node.connect()
     node.store.fail = RuntimeError("password is hunter2")
+
     for method, outcome in (("PUT", "unknown"), ("DELETE", "unknown"), ("GET", None)):
         reply = await conn.request(method, "/v1/kv/a", body=b"v" if method == "PUT" else None)
         assert (reply.status, reply.json["code"], reply.json["outcome"]) == (500, "internal", outcome)
         assert reply.json["request_id"]
         assert b"hunter2" not in reply.body
         assert b"Traceback" not in reply.body
+
     node.store.fail = None
     assert (await conn.request("PUT", "/v1/kv/a", body=b"v")).status == 200
 
@@ -429,6 +463,7 @@ async def test_internal_error_reports_its_request_id_and_no_secrets(node: HttpFi
 async def test_request_ids_are_echoed_or_generated(node: HttpFixture) -> None:
     conn = await node.connect()
     assert (await conn.request("GET", "/livez", "X-Request-Id: mine:1/2")).headers["X-Request-Id"] == "mine:1/2"
+
     generated = [
         (await conn.request("GET", "/livez", *lines)).headers["X-Request-Id"]
         for lines in ((), (), ("X-Request-Id: has space",), ("X-Request-Id: " + "x" * 129,))
@@ -440,9 +475,11 @@ async def test_request_ids_are_echoed_or_generated(node: HttpFixture) -> None:
 async def test_health_and_readiness_are_reported(node: HttpFixture) -> None:
     assert (await node.request("GET", "/livez")).body == b"ok\n"
     assert (await node.request("GET", "/readyz")).status == 200
+
     node.store.why_unhealthy = lambda: "its disk is full"
     reply = await node.request("GET", "/readyz")
     assert (reply.status, reply.headers["KV-Unhealthy"]) == (200, "its disk is full")
+
     node.store.not_ready = "no leader is known yet"
     reply = await node.request("GET", "/readyz")
     assert (reply.status, reply.json["detail"]) == (503, "no leader is known yet")
@@ -455,7 +492,9 @@ async def test_metrics_count_by_route_not_by_key(node: HttpFixture) -> None:
     await conn.request("PUT", "/v1/kv/secret-name?level=all", body=b"v")
     await conn.request("GET", "/v1/kv/other")
     await conn.request("GET", "/made/up")
+
     reply = await conn.request("GET", "/metrics")
+
     assert reply.headers["Content-Type"].startswith("text/plain")
     text = reply.body.decode()
     for line in (
@@ -487,13 +526,16 @@ async def test_unknown_lease_is_reported_as_missing(node: HttpFixture, method: s
 async def test_lease_is_granted_renewed_and_revoked(node: HttpFixture) -> None:
     granted = (await node.request("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')).json
     assert granted == {"id": 1, "ttl_seconds": 30.0}
+
     assert (await node.request("PUT", "/v1/kv/a?lease=1", body=b"v")).status == 200
     response = (await node.request("GET", "/v1/leases/1")).json
     assert (response["id"], response["ttl_seconds"], response["keys"]) == (1, 30.0, [{"key": "a"}])
     assert (await node.request("GET", "/v1/leases")).json == {"leases": [1]}
+
     keepalive = await node.request("POST", "/v1/leases/keepalive", body=b'{"ids": [1, 9]}')
     assert keepalive.json == {"leases": [{"id": 1, "ttl_seconds": 30.0}], "gone": [9]}
     assert (await node.request("POST", "/v1/leases/1/keepalive")).json == {"id": 1, "ttl_seconds": 30.0}
+
     assert (await node.request("DELETE", "/v1/leases/1")).json == {"id": 1, "deleted": 1}
     assert (await node.request("GET", "/v1/kv/a")).status == 404
 
@@ -501,8 +543,10 @@ async def test_lease_is_granted_renewed_and_revoked(node: HttpFixture) -> None:
 async def test_range_is_counted_and_then_deleted(node: HttpFixture) -> None:
     for key in ("a/1", "a/2", "b"):
         await node.request("PUT", f"/v1/kv/{key}", body=b"v")
+
     counted = (await node.request("DELETE", "/v1/kv?prefix=a/&dry_run=true")).json
     assert counted == {"deleted": 2, "revision": 3, "dry_run": True}
+
     assert (await node.request("DELETE", "/v1/kv?prefix=a/")).json == {"deleted": 2, "revision": 4, "dry_run": False}
     assert list(node.store.records) == [b"b"]
 
@@ -512,17 +556,22 @@ async def test_past_values_are_readable_only_within_the_retained_history(node: H
         await node.request("PUT", "/v1/kv/k", body=value)
     assert [(await node.request("GET", f"/v1/kv/k?revision={at}")).body for at in (1, 2, 3)] == [b"1", b"2", b"3"]
     assert (await node.request("GET", "/v1/kv/k?revision=0")).status == 404
+
     assert (await node.request("POST", "/v1/compact", body=b'{"revision": 2}')).json == {"revision": 2}
     gone = await node.request("POST", "/v1/compact", body=b'{"revision": 2}')
     assert (gone.status, gone.json["code"]) == (410, "compacted")
 
 
 async def test_documented_curl_commands_work_verbatim(node: HttpFixture) -> None:
-    (commands,) = [b.text for b in blocks("docs/reference/http-api.md") if b.language == "sh" and b.reason is None]
+    (commands,) = [
+        block.text for block in blocks("docs/reference/http-api.md") if block.language == "sh" and block.reason is None
+    ]
     host, port = node.server.address
     script = commands.replace("http://127.0.0.1:8480", f"http://{host}:{port}").replace("curl ", "curl -fsS ")
+
     shell = await asyncio.create_subprocess_exec("bash", "-ec", script, stdout=PIPE, stderr=STDOUT)
     output = (await asyncio.wait_for(shell.communicate(), 60))[0].decode()
+
     assert shell.returncode == 0, output
     assert "red" in output
     assert '"succeeded":true' in output

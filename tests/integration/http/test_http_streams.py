@@ -22,8 +22,10 @@ async def test_cursors_page_through_a_range_in_both_directions(node: HttpFixture
     conn = await node.connect()
     for name in ("a", "b/1", "b/2", "b/3", "c"):
         await conn.request("PUT", f"/v1/kv/{name}", body=name.encode())
+
     for reverse in ("false", "true"):
-        seen, cursor = [], ""
+        seen = []
+        cursor = ""
         while True:
             more = f"&cursor={cursor}" if cursor else ""
             page = (await conn.request("GET", f"/v1/kv?prefix=b/&limit=2&reverse={reverse}{more}")).json
@@ -33,6 +35,7 @@ async def test_cursors_page_through_a_range_in_both_directions(node: HttpFixture
             if cursor is None:
                 break
         assert seen == sorted(("b/1", "b/2", "b/3"), reverse=reverse == "true")
+
     bounded = (await conn.request("GET", "/v1/kv?start=b/2&end=c&level=one")).json
     assert [record["key"] for record in bounded["records"]] == ["b/2", "b/3"]
 
@@ -78,18 +81,21 @@ async def test_ndjson_streams_the_whole_range(node: HttpFixture, monkeypatch: py
     await conn.request("PUT", "/v1/kv/%ff", body=b"\xfe")
     for i in range(5):
         await conn.request("PUT", f"/v1/kv/k{i}", body=b'"quoted"\n')
+
     reply = await conn.request("GET", "/v1/kv", "Accept: application/x-ndjson")
     assert reply.headers["Content-Type"] == "application/x-ndjson"
     lines = [json.loads(line) for line in reply.body.splitlines()]
     assert lines == [{"key": f"k{i}", "value": '"quoted"\n'} for i in range(5)] + [
         {"key_base64": "/w==", "value_base64": "/g=="}
     ]
+
     limited = await conn.request("GET", "/v1/kv?limit=3&keys_only=true&reverse=true", "Accept: application/x-ndjson")
     assert [json.loads(line) for line in limited.body.splitlines()] == [
         {"key_base64": "/w=="},
         {"key": "k4"},
         {"key": "k3"},
     ]
+
     empty = await conn.request("GET", "/v1/kv?prefix=none", "Accept: application/x-ndjson")
     assert (empty.status, empty.body) == (200, b"")
     assert (await conn.request("HEAD", "/v1/kv", "Accept: application/x-ndjson")).status == 200
@@ -103,16 +109,18 @@ async def test_a_stream_that_fails_midway_ends_as_a_truncated_body(
     conn = await node.connect()
     for i in range(2):
         await conn.request("PUT", f"/v1/kv/k{i}", body=b"v")
-    first_page = node.store.view
+    view = node.store.view
 
     async def fails_after_the_first(*args: Any, **options: Any) -> Any:
-        page = await first_page(*args, **options)
+        page = await view(*args, **options)
         node.store.fail = NoQuorum("lost", read=True)
         return page
 
     monkeypatch.setattr(node.store, "view", fails_after_the_first)
+
     await conn.send(b"GET /v1/kv HTTP/1.1\r\nHost: x\r\nAccept: application/x-ndjson\r\n\r\n")
     raw = await asyncio.wait_for(conn.reader.read(), 10)
+
     assert raw.startswith(b"HTTP/1.1 200 ")
     assert b'{"key":"k0","value":"v"}' in raw
     assert not raw.endswith(b"0\r\n\r\n")
@@ -121,8 +129,10 @@ async def test_a_stream_that_fails_midway_ends_as_a_truncated_body(
 async def test_http_1_0_client_gets_a_stream_without_chunked_encoding(node: HttpFixture) -> None:
     await node.request("PUT", "/v1/kv/a", body=b"v")
     conn = await node.connect()
+
     await conn.send(b"GET /v1/kv HTTP/1.0\r\nConnection: keep-alive\r\nAccept: application/x-ndjson\r\n\r\n")
     head, body = (await asyncio.wait_for(conn.reader.read(), 10)).split(b"\r\n\r\n", 1)
+
     assert b"Connection: close" in head
     assert body == b'{"key":"a","value":"v"}\n'
 
@@ -131,9 +141,11 @@ async def test_pagination_stays_at_the_revision_of_the_first_page(node: HttpFixt
     for key in "abcd":
         await node.request("PUT", f"/v1/kv/{key}", body=b"old")
     first = (await node.request("GET", "/v1/kv?limit=2")).json
+
     await node.request("PUT", "/v1/kv/c", body=b"new")
     await node.request("PUT", "/v1/kv/cc", body=b"new")
     await node.request("DELETE", "/v1/kv/d")
+
     second = (await node.request("GET", f"/v1/kv?limit=2&cursor={first['cursor']}")).json
     assert [each["key"] for each in second["records"]] == ["c", "d"]
     assert (second["revision"], second["count"], second["cursor"]) == (4, 4, None)
@@ -149,16 +161,18 @@ async def test_watch_reports_events_and_ends_when_its_node_cannot_serve(
         await node.request("PUT", "/v1/kv/k", body=value)
     await node.request("PUT", "/v1/kv/other", body=b"x")
     await node.request("DELETE", "/v1/kv/k")
+
     conn = await node.connect()
     await conn.send(b"GET /v1/watch?key=k&from=2&previous=true HTTP/1.1\r\nHost: x\r\n\r\n")
     await eventually(lambda: node.store.watches and node.store.watches.queued_changes_and_lag() == (0, 0))
     node.store.not_ready = "no leader is known"
     reply = await conn.reply()
+
     assert (reply.status, reply.headers["Content-Type"]) == (200, "text/event-stream")
     assert reply.headers["X-Accel-Buffering"] == "no"
-    first_block, *blocks = [
-        dict(line.split(": ", 1) for line in block.splitlines()) for block in reply.body.decode().split("\n\n")[:-1]
-    ]
+
+    raw_blocks = reply.body.decode().split("\n\n")[:-1]
+    first_block, *blocks = [dict(line.split(": ", 1) for line in block.splitlines()) for block in raw_blocks]
     # A browser that reconnects sends the last id that it saw, even from a block that is not an event.
     assert first_block == {"": "from revision 2 on", "id": "1"}
     assert [(block.get("id"), block["event"]) for block in blocks] == [
@@ -166,6 +180,7 @@ async def test_watch_reports_events_and_ends_when_its_node_cannot_serve(
         ("4", "delete"),
         ("4", "closed"),
     ]
+
     put, deleted, closed = (json.loads(block["data"]) for block in blocks)
     assert (put["key"], put["value_base64"], put["previous"]["value_base64"]) == ("k", "Mg==", "MQ==")
     assert (deleted["key"], deleted["mod_revision"], deleted["previous"]["mod_revision"]) == ("k", 4, 2)
@@ -176,9 +191,11 @@ async def test_quiet_watch_is_closed_at_the_revision_that_the_node_has_reached(n
     conn = await node.connect()
     await conn.send(b"GET /v1/watch?key=quiet HTTP/1.1\r\nHost: x\r\n\r\n")
     await eventually(lambda: node.store.watches and node.store.watches.active)
+
     for _ in range(3):
         await node.request("PUT", "/v1/kv/other", body=b"v")
     await node.server.close()
+
     assert (await conn.reply()).body.endswith(b'id: 3\nevent: closed\ndata: {"revision":4}\n\n')
 
 
@@ -187,9 +204,11 @@ async def test_a_server_that_stops_ends_its_watches_at_once(node: HttpFixture) -
     await conn.send(b"GET /v1/watch?prefix= HTTP/1.1\r\nHost: x\r\n\r\n")
     await node.store.entered.wait()
     await node.request("PUT", "/v1/kv/k", body=b"v")
+
     started = asyncio.get_running_loop().time()
     await node.server.close()
     reply = await conn.reply()
+
     body = reply.body
     assert reply.headers["Connection"] == "close"  # or shutdown would wait for keep-alive clients
     assert b"event: put" in body
@@ -207,6 +226,7 @@ async def test_idle_watch_ends_as_soon_as_its_client_disconnects(
     await conn.send(f"GET /v1/watch?key=k HTTP/1.1\r\nHost: x\r\n{header}\r\n".encode())
     await conn.reader.readuntil(b"id: 0")
     assert len(node.store.watches) == 1
+
     conn.writer.close()
     await eventually(lambda: not node.store.watches)
 
@@ -214,22 +234,27 @@ async def test_idle_watch_ends_as_soon_as_its_client_disconnects(
 async def test_backup_is_sent_with_its_length_and_then_released(node: HttpFixture) -> None:
     node.store.backup_bytes = os.urandom(2_500)
     conn = await node.connect()
+
     for target in ("/v1/snapshot", "/v1/snapshot?level=one&timeout_ms=100"):
         reply = await conn.request("GET", target)
         assert (reply.status, reply.body) == (200, node.store.backup_bytes)
         assert reply.headers["Content-Type"] == "application/octet-stream"
         assert (reply.headers["Content-Length"], reply.headers["KV-Applied-Index"]) == ("2500", "7")
+
     head = await conn.request("HEAD", "/v1/snapshot")
     assert (head.status, head.headers["Content-Length"], head.body) == (200, "2500", b"")
+
     assert [call[1:] for call in node.store.calls if call[0] == "backup"][:2] == [
         (Level.QUORUM, limits.TIMEOUT_MS_DEFAULT / 1000),
         (Level.ONE, 0.1),
     ]
     assert [backup.open for backup in node.store.backups] == [False] * 3
-    old = await node.connect()
-    await old.send(b"GET /v1/snapshot HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
-    reply = await old.reply()
+
+    http_1_0 = await node.connect()
+    await http_1_0.send(b"GET /v1/snapshot HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
+    reply = await http_1_0.reply()
     assert (reply.body, reply.headers["Connection"]) == (node.store.backup_bytes, "keep-alive")
+
     assert (await node.request("GET", "/v1/snapshot", "KV-Resume-Index: -1")).json["code"] == "bad_request"
     assert (await node.request("GET", "/v1/snapshot?level=all")).json["code"] == "bad_request"
 
@@ -238,8 +263,10 @@ async def test_backup_read_error_truncates_the_body(node: HttpFixture, monkeypat
     monkeypatch.setattr(MemoryBackup, "fails_at", 2_000)
     node.store.backup_bytes = os.urandom(2_500)
     conn = await node.connect()
+
     await conn.send(b"GET /v1/snapshot HTTP/1.1\r\nHost: x\r\n\r\n")
     head = await conn.reader.readuntil(b"\r\n\r\n")
+
     assert b"Content-Length: 2500" in head
     assert len(await asyncio.wait_for(conn.reader.read(), 10)) == 2_000
     assert not node.store.backups[0].open
@@ -252,6 +279,7 @@ async def test_stream_of_a_disconnected_client_is_closed(node: HttpFixture, targ
     conn = await node.connect()
     await conn.send(f"GET {target} HTTP/1.1\r\nHost: x\r\n{header}\r\n".encode())
     await asyncio.wait_for(node.store.entered.wait(), 10)
+
     conn.writer.transport.abort()
     async with asyncio.timeout(10):
         connections = node.server._connections
@@ -267,19 +295,24 @@ async def test_stream_of_a_disconnected_client_is_closed(node: HttpFixture, targ
 @pytest.mark.parametrize("header", ["", "Connection: close\r\n"], ids=["plain", "aiohttp"])
 @pytest.mark.parametrize("during", ["wait", "read"])
 async def test_a_consumer_that_disconnects_takes_no_event(node: HttpFixture, header: str, during: str) -> None:
-    node.store.apply(commands.stream(b"s", stream_actions.CreateGroup(b"g", b"", -1, 1)))
-    conn, body = await node.connect(), '{"group": "g", "consumer": "old", "wait_seconds": 60}'
+    node.store.apply(commands.stream(b"s", stream_actions.CreateGroup(b"g", after=b"", read=-1, create_stream=1)))
+    conn = await node.connect()
+    body = '{"group": "g", "consumer": "old", "wait_seconds": 60}'
     head = f"POST /v1/streams/s/consume HTTP/1.1\r\nHost: x\r\n{header}Content-Length: {len(body)}\r\n\r\n"
     await conn.send((head + body).encode())
     waits = node.server._anonymous.waiting._tasks
     await eventually(lambda: waits)
-    node.store.gate, node.store.entered = asyncio.Event(), asyncio.Event()
+
+    node.store.gate = asyncio.Event()
+    node.store.entered = asyncio.Event()
     if during == "read":  # the one that follows the wait
         await node.store.wake_readers()
         await node.store.entered.wait()
+
     conn.writer.close()
     await eventually(lambda: not waits and not node.server.listener.connections)
-    node.store.apply(commands.stream(b"s", stream_actions.Add(b"", pack_fields([b"f", b"v"]), None, 0)))
+
+    node.store.apply(commands.stream(b"s", stream_actions.Add(b"", pack_fields([b"f", b"v"]), trim=None, must_exist=0)))
     node.store.gate.set()
     reply = await node.request("POST", "/v1/streams/s/consume", body=b'{"group": "g", "consumer": "new"}')
     assert len(reply.json["events"]) == 1

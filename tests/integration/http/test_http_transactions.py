@@ -16,11 +16,13 @@ TXN = b"""{
 
 async def test_transaction_executes_exactly_one_branch(node: HttpFixture) -> None:
     await node.request("PUT", "/v1/kv/a", body=b"old")
+
     first = (await node.request("POST", "/v1/txn", body=TXN)).json
     assert (first["succeeded"], first["revision"], first["outcome"]) == (True, 2, "committed")
     got, put, inner = first["results"]
     assert (put, got["record"]["value_base64"]) == ({"op": "put", "version": 2}, "b2xk")
     assert inner == {"op": "txn", "succeeded": False, "results": [{"op": "put", "version": 1}]}
+
     second = (await node.request("POST", "/v1/txn", body=TXN)).json
     assert (second["succeeded"], second["revision"]) == (False, 2)
     ranged, deleted = second["results"]
@@ -33,6 +35,7 @@ async def test_msgpack_transaction_matches_json(node: HttpFixture) -> None:
     body = msgspec.msgpack.encode(
         {"then": [{"op": "put", "key": b"\xff", "value": b"\x00"}, {"op": "get", "key": "k"}]}
     )
+
     reply = await node.request("POST", "/v1/txn", "Content-Type: application/msgpack", body=body)
     assert reply.json["results"] == [{"op": "put", "version": 1}, {"op": "get", "record": None}]
     assert node.store.records[b"\xff"].value == b"\x00"
@@ -75,12 +78,12 @@ async def test_invalid_transaction_is_refused_entirely(node: HttpFixture, body: 
 async def test_a_refused_compaction_says_whether_the_revision_is_past_or_future(node: HttpFixture) -> None:
     async def compact(revision: int) -> str | None:
         body = b'{"revision": %d}' % revision
-        return (await node.request("POST", "/v1/compact", "Content-Type: application/json", body=body)).json.get(
-            "detail"
-        )
+        reply = await node.request("POST", "/v1/compact", "Content-Type: application/json", body=body)
+        return reply.json.get("detail")
 
     for _ in range(2):
         await node.request("PUT", "/v1/kv/a", body=b"v")
+
     assert await compact(2) is None
     assert await compact(2) == "the history is already compacted up to revision 2"
     assert await compact(3) == "revision 3 has not been reached yet"

@@ -40,12 +40,15 @@ async def test_each_keepalive_line_is_answered_on_arrival(node: HttpFixture) -> 
     for _ in range(2):
         await node.request("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
     conn = await open_stream(node)
+
     await send_chunk(conn, b'{"ids": [1, 9]}\n')
     assert await next_line(conn) == {"leases": [{"id": 1, "ttl_seconds": 30.0}], "gone": [9]}
+
     await send_chunk(conn, b'\n{"ids": [2]}\n{"id')  # a line and a half
     assert await next_line(conn) == {"leases": [{"id": 2, "ttl_seconds": 30.0}], "gone": []}
     await send_chunk(conn, b's": []}\n')
     assert await next_line(conn) == {"leases": [], "gone": []}
+
     await conn.send(b"0\r\n\r\n")
     assert await next_line(conn) is None
 
@@ -53,10 +56,12 @@ async def test_each_keepalive_line_is_answered_on_arrival(node: HttpFixture) -> 
 async def test_keepalive_after_a_failed_one_can_succeed(node: HttpFixture) -> None:
     await node.request("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
     conn = await open_stream(node)
+
     node.store.fail = NoLeader("there is no leader")
     await send_chunk(conn, b'{"ids": [1]}\n')
     problem = await next_line(conn)
     assert (problem["code"], problem["outcome"]) == ("no_leader", "not_applied")
+
     node.store.fail = None
     await send_chunk(conn, b'{"ids": [1]}\n')
     assert (await next_line(conn))["gone"] == []
@@ -64,7 +69,14 @@ async def test_keepalive_after_a_failed_one_can_succeed(node: HttpFixture) -> No
 
 @pytest.mark.parametrize(
     "line",
-    [b"no json\n", b'{"ids": [0]}\n', b'{"ids": ["1"]}\n', b"\xff\n", b"[" * 100_000 + b"\n", b'{"other": []}\n'],
+    [
+        pytest.param(b"no json\n", id="not JSON"),
+        pytest.param(b'{"ids": [0]}\n', id="id 0"),
+        pytest.param(b'{"ids": ["1"]}\n', id="id as text"),
+        pytest.param(b"\xff\n", id="not UTF-8"),
+        pytest.param(b"[" * 100_000 + b"\n", id="deeply nested"),
+        pytest.param(b'{"other": []}\n', id="unknown field"),
+    ],
 )
 async def test_malformed_line_ends_the_stream_with_a_problem(node: HttpFixture, line: bytes) -> None:
     conn = await open_stream(node)
@@ -80,6 +92,7 @@ async def test_a_line_above_the_bound_ends_the_stream(node: HttpFixture) -> None
             await send_chunk(conn, b"1" * (64 << 10))
     except ConnectionError:
         pass
+
     assert "longer than" in (await next_line(conn))["detail"]
     assert node.server.budget.used == 0
 
@@ -96,6 +109,7 @@ async def test_a_server_that_stops_ends_the_stream_at_once(node: HttpFixture) ->
     conn = await open_stream(node)
     await send_chunk(conn, b'{"ids": [1]}\n')
     assert await next_line(conn) is not None
+
     closing = asyncio.create_task(node.server.close())
     assert await next_line(conn) is None  # a clean end of the stream, not a dropped connection
     await closing

@@ -42,10 +42,12 @@ async def test_all_parts_of_a_large_key_are_dumped_at_the_same_revision(
     store: MemoryStore, client: AsyncClient
 ) -> None:
     fill(store, KeyPart(b"q", "list", ELEMENTS), KeyPart(b"r", "set", [b"x"]))
+
     parts = []
     async for part in client.dump():
         parts.append(part)
-        run(store, steps.Pop((b"q",), steps.LIST, 1, 15, 0))
+        run(store, steps.Pop((b"q",), steps.LIST, left=1, count=15, hold_ms=0))
+
     assert [(part.key, part.part, part.more) for part in parts] == [
         *((b"q", number, number < 2) for number in range(3)),
         (b"r", 0, False),
@@ -61,8 +63,10 @@ async def test_another_node_continues_dumping_a_large_key_only_if_it_is_unchange
     fill(store, KeyPart(b"q", kind, elements))
     cursor = (await fetch_page(client, "/v1/dump"))["cursor"]
     expected = await fetch_page(client, "/v1/dump", cursor=cursor)
+
     async with serving(store) as other:
         assert await fetch_page(other, "/v1/dump", cursor=cursor) == expected
+
     fill(store, KeyPart(b"q", kind, elements[1:]))
     async with serving(store) as other:
         with pytest.raises(Compacted, match="'q' has changed"):
@@ -97,9 +101,11 @@ async def test_a_page_of_a_dump_is_bounded_in_bytes(store: MemoryStore, client: 
     largest = bytes(limits.VALUE_BYTES_MAX)
     keys = [KeyPart(b"h", "hash", [(largest, largest), (b"f", largest)]), KeyPart(b"s", "string", [largest])]
     fill(store, *keys)
+
     parts = [part async for part in client.dump()]
     assert [len(part.elements) for part in parts] == [1, 1, 1]
     assert len((await fetch_page(client, "/v1/dump"))["parts"]) == 1
+
     before = contents(store.machine)
     for part in parts:
         assert await client.restore([part]) == [None]
@@ -110,6 +116,7 @@ async def test_a_dump_at_level_one_has_pending_writes(store: MemoryStore, client
     fill(store, KeyPart(b"deleted", "string", [b"1"]), KeyPart(b"list", "list", [b"1"]))
     await client.put("new", "2", level="one")
     await client.delete("deleted", level="one")
+
     assert [(part.key, part.elements) async for part in client.dump(level="one")] == [
         (b"list", [b"1"]),
         (b"new", [b"2"]),
@@ -127,12 +134,14 @@ async def test_a_cursor_is_valid_only_in_its_range(store: MemoryStore, client: A
 
 
 async def test_usage_adds_up_to_the_stored_data(store: MemoryStore, client: AsyncClient) -> None:
-    fill(store, *(KeyPart(b"__db1__::1:session" + name, "string", [name], 60_000) for name in ELEMENTS))
+    fill(store, *(KeyPart(b"__db1__::1:session" + name, "string", [name], ttl_ms=60_000) for name in ELEMENTS))
     fill(store, KeyPart(b"a/b/c", "list", ELEMENTS), KeyPart(b"a/d", "stream", [EVENT]), KeyPart(b"e", "set", [b"x"]))
+
     usage = await client.usage(largest=1)
     assert [row[:3] for row in usage.prefixes] == [(b"__db1__::1:", 1, 25), (b"a/", 0, 2), (b"", 0, 1)]
     assert sum(row.memory_bytes for row in usage.prefixes) == store.machine.data_bytes + store.machine.uncounted_bytes
     assert [(info.key, info.type, info.length) for info in usage.largest] == [(b"a/b/c", "list", 25)]
+
     assert {row.prefix for row in (await client.usage(database=0, depth=2)).prefixes} == {b"a/b/", b"a/", b""}
     assert [row.prefix for row in (await client.usage("a")).prefixes] == [b"a/"]
     assert [row.keys for row in (await client.usage(":1:session1", database=1)).prefixes] == [11]
@@ -141,12 +150,15 @@ async def test_usage_adds_up_to_the_stored_data(store: MemoryStore, client: Asyn
 async def test_keys_of_all_types_are_listed_and_deleted_in_parts(store: MemoryStore, client: AsyncClient) -> None:
     fill(store, *(KeyPart(b"a/" + name, "set", [b"x"]) for name in ELEMENTS), KeyPart(b"b", "list", [b"x"]))
     fill(store, KeyPart(b"a/both", "stream", [EVENT]), KeyPart(b"a/both", "string", [b"x"]))
+
     assert await client.count_keys("a/") == (1, 25, 1)
     assert [info.type async for info in client.list_keys("a/")] == ["set"] * 25 + ["stream", "string"]
-    assert [info.key for info in [each async for each in client.list_keys(key="a/1")]] == [b"a/1"]
+    assert [info.key async for info in client.list_keys(key="a/1")] == [b"a/1"]
     assert (await client.range("a/")).count == 1
+
     assert [await client.delete_keys("a/") for _ in range(4)] == [(10, 17), (10, 7), (7, 0), (0, 0)]
     assert list(contents(store.machine)) == [(b"b", "List")]
+
     with pytest.raises(BadRequest, match="no keys are named"):
         await client.delete_keys()
 
@@ -154,14 +166,14 @@ async def test_keys_of_all_types_are_listed_and_deleted_in_parts(store: MemorySt
 @pytest.mark.parametrize(
     ("part", "error"),
     [
-        (KeyPart(b"", "list", [b"x"]), BadRequest),
-        (KeyPart(b"k", "list", []), BadRequest),
-        (KeyPart(b"k", "hash", [b"x"]), BadRequest),
-        (KeyPart(b"k", "zset", [(b"x", b"nan")]), BadRequest),
-        (KeyPart(b"k", "stream", [EVENT._replace(id="1")]), BadRequest),
-        (KeyPart(b"k" * 5_000, "list", [b"x"]), KeyTooLong),
-        (KeyPart(b"k", "list", ELEMENTS), TooLarge),
-        (KeyPart(b"k", "set", [b"x" * (limits.VALUE_BYTES_MAX + 1)]), TooLarge),
+        pytest.param(KeyPart(b"", "list", [b"x"]), BadRequest, id="empty key"),
+        pytest.param(KeyPart(b"k", "list", []), BadRequest, id="no elements"),
+        pytest.param(KeyPart(b"k", "hash", [b"x"]), BadRequest, id="field without a value"),
+        pytest.param(KeyPart(b"k", "zset", [(b"x", b"nan")]), BadRequest, id="score is NaN"),
+        pytest.param(KeyPart(b"k", "stream", [EVENT._replace(id="1")]), BadRequest, id="invalid event id"),
+        pytest.param(KeyPart(b"k" * 5_000, "list", [b"x"]), KeyTooLong, id="key too long"),
+        pytest.param(KeyPart(b"k", "list", ELEMENTS), TooLarge, id="too many elements"),
+        pytest.param(KeyPart(b"k", "set", [b"x" * (limits.VALUE_BYTES_MAX + 1)]), TooLarge, id="element too large"),
     ],
 )
 async def test_invalid_key_chunk_writes_nothing(store: MemoryStore, client: AsyncClient, part: KeyPart, error) -> None:
@@ -179,6 +191,7 @@ async def test_failed_key_chunk_is_reported_and_the_others_are_written(store: Me
             KeyPart(b"c", "set", [b"x"], part=1),
         ]
     )
+
     assert errors == [
         "the ids of its events are not ascending",
         "a consumer belongs to no group",

@@ -47,7 +47,7 @@ async def fuzzed_server() -> AsyncIterator[FuzzedServer]:
     fuzzed_server = FuzzedServer()
     # Leases and keys with small ids and revisions, so that some generated requests hit them.
     for number in range(KEY_COUNT):
-        fuzzed_server.store.apply(commands.grant(60_000, None))
+        fuzzed_server.store.apply(commands.grant(ttl_ms=60_000))
         fuzzed_server.store.apply(commands.put(b"%d" % number, b"v"))
     await fuzzed_server.server.start()
     yield fuzzed_server
@@ -82,6 +82,7 @@ async def test_every_response_to_valid_and_invalid_requests_is_documented(
         result = await asyncio.to_thread(fuzz, fuzzed_server.endpoint, tmp_path, *options, seed=1, bound_s=300)
         assert not result.failures, result.failures
         assert result.cases >= 20
+
     returned = fuzzed_server.returned_statuses()
     for route in ROUTES:
         statuses = returned[route.method, route.path]
@@ -98,6 +99,7 @@ async def test_the_document_is_plain_json(fuzzed_server: FuzzedServer) -> None:
     writer.write(b"GET /openapi.json HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
     head, _, body = (await asyncio.wait_for(reader.read(), 10)).partition(b"\r\n\r\n")
     writer.close()
+
     assert head.startswith(b"HTTP/1.1 200 ")
     assert b"\r\nContent-Type: application/json" in head
     assert b"ETag" not in head

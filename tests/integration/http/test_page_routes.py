@@ -25,17 +25,20 @@ async def node(tmp_path: Path) -> AsyncIterator[HttpFixture]:
     (run / "results.json").write_text('{"verdict": "passed", "scenario": "kill", "more": [1]}')
     (run / ".secret.html").write_text("hidden")
     (run / "notes.sh").write_text("no page")
+
     odds = reports / "odds-1"
     odds.mkdir()
     (odds / "odds.html").write_text(REPORT)
     (odds / "odds.json").write_text("no json")
     os.utime(odds / "odds.html", (1, 1))
+
     (tmp_path / "outside.html").write_text("not for anybody")
     (reports / "link.html").symlink_to(tmp_path / "outside.html")
     (reports / "linked").symlink_to(tmp_path)
     os.mkfifo(reports / "pipe.html")
     with open(reports / "large.html", "wb") as file:
         file.truncate(limits.UI_REPORT_BYTES_MAX + 1)
+
     node = HttpFixture()
     node.store = MemoryStore()
     node.server = HttpServer(node.store, Metrics(), listen=("127.0.0.1", 0), reports_dir=str(reports), drain_s=0.0)
@@ -54,12 +57,15 @@ async def test_every_page_file_is_served_with_type_etag_and_policy(node: HttpFix
         policy = got.headers["Content-Security-Policy"]
         assert policy == (ui.FRAME_POLICY if name == ui.FRAME else ui.PAGE_POLICY)
         assert ("unsafe" in policy) == (name == ui.FRAME)
+
         head = await conn.request("HEAD", f"/ui/{name}")
         assert (head.status, head.body, head.headers["ETag"]) == (200, b"", got.headers["ETag"])
+
         again = await conn.request("GET", f"/ui/{name}", f"If-None-Match: {got.headers['ETag']}")
         assert (again.status, again.body) == (304, b"")
         assert (again.headers["ETag"], again.headers["Cache-Control"]) == (got.headers["ETag"], "no-cache")
         assert "Content-Length" not in again.headers
+
     for path in ("/ui", "/ui/", "/"):
         index = await node.request("GET", path)
         assert (index.status, index.body) == (200, ui.files()["index.html"].body)
@@ -84,14 +90,12 @@ def test_page_files_use_no_external_urls_or_html_injection() -> None:
             assert word not in text, (name, word)
         assert ("document.write" in text) == (name == "frame.js")
         assert "://" not in text.replace("http://www.w3.org/2000/svg", ""), name  # the SVG namespace
+
     index = ui.files()["index.html"].body.decode()
     assert "<style" not in index
     # Every script has a src: none is inline.
-    assert (
-        index.count("<script")
-        == index.count("</script>")
-        == index.count('<script type="module" src="/ui/app.js"></script>')
-    )
+    app_script = '<script type="module" src="/ui/app.js"></script>'
+    assert index.count("<script") == index.count("</script>") == index.count(app_script)
 
 
 async def test_odds_match_the_library(node: HttpFixture) -> None:
@@ -99,6 +103,7 @@ async def test_odds_match_the_library(node: HttpFixture) -> None:
     assert response == {"p": 0.1, "rows": [availability.odds_row(n, 0.1) for n in (1, 3, 4, 5)]}
     assert len((await node.request("GET", "/v1/odds")).json["rows"]) == 9
     assert (await node.request("GET", "/v1/odds?nodes=3&p=0")).json["rows"][0]["nines"]["quorum"] is None
+
     for query in ("nodes=0", "nodes=100", "nodes=1-99", "nodes=5-3", "nodes=3&p=2", "p=-1", "p=nan", "p=1e-3", "n=3"):
         assert (await node.request("GET", f"/v1/odds?{query}")).status == 400, query
 

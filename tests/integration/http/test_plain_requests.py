@@ -130,25 +130,30 @@ async def responses_to(batches: list[list[bytes]], *, aiohttp: bool) -> list[obj
     found: list[object] = []
     try:
         conn = await node.connect()
-        if aiohttp:  # an incomplete request
+        if aiohttp:  # aiohttp takes over a connection whose request is incomplete, so send one byte ahead
             await conn.send(batches[0][0][:1])
             connections = node.server._connections
             assert connections is not None
             async with asyncio.timeout(10):
                 while not connections._aiohttp.connections:
                     await asyncio.sleep(0)
+
         for number, batch in enumerate(batches):
-            await conn.send(b"".join(batch)[aiohttp and not number :])
+            bytes_sent_ahead = 1 if aiohttp and number == 0 else 0
+            await conn.send(b"".join(batch)[bytes_sent_ahead:])
             for each in batch:
                 status, headers, body = await conn.reply("HEAD" if each.startswith(b"HEAD") else "GET")
-                generated = headers["X-Request-Id"] != "r"
+                is_id_generated = headers["X-Request-Id"] != "r"
                 headers["KV-Node"] = headers["KV-Node"].partition(";")[0]  # each server has a random process id
                 headers = {name: value for name, value in headers.items() if name not in ("Date", "X-Request-Id")}
-                found.append((status, generated, headers, re.sub(rb'"request_id":"[0-9a-f]+-[0-9a-f]+"', b"", body)))
+                found.append(
+                    (status, is_id_generated, headers, re.sub(rb'"request_id":"[0-9a-f]+-[0-9a-f]+"', b"", body))
+                )
                 if headers.get("Connection") == "close":
                     break
             if headers.get("Connection") == "close":
                 break
+
         found.append(await conn.closed())
         conn.writer.close()
         assert node.server.budget.used == 0
@@ -196,12 +201,11 @@ async def test_unusual_request_is_handled_the_same_on_both_paths(unusual: bytes,
     requests = [[PUT + HOST_HEADERS + BODY], [unusual], [CLOSING_REQUESTS[0].replace(b"%b", b"k")]]
     plain = await responses_to(requests, aiohttp=False)
     assert plain == await responses_to(requests, aiohttp=True)
-    assert [each if each is True else each[0] for each in plain] == [
-        200,
-        status,
-        *([200] if len(plain) > 3 else ()),
-        True,
-    ]
+
+    *responses, was_closed = plain
+    last_statuses = [200] if len(responses) > 2 else []  # the unusual request may have closed the connection
+    assert [response[0] for response in responses] == [200, status, *last_statuses]
+    assert was_closed is True
 
 
 class TokenFixture(AuthHttpFixture):
@@ -210,7 +214,9 @@ class TokenFixture(AuthHttpFixture):
     def __init__(self, folder: Path) -> None:
         super().__init__()
         folder.mkdir()
-        self.keys, self.log, self.clocks = folder / "keys", folder / "audit", FakeClock()
+        self.keys = folder / "keys"
+        self.log = folder / "audit"
+        self.clocks = FakeClock()
         self.keys.write_bytes(key_set(oct_key("h")))
         self.audit = AuditLog(str(self.log), AUDIT_KINDS, "n1")
         self.gate = Authenticator(
@@ -262,9 +268,11 @@ async def test_formerly_valid_token_is_handled_the_same_on_both_paths(event: str
             if path == "aiohttp":
                 for conn in conns:
                     await conn.request("GET", "/livez", "Expect: more")
+
             lines = [f"Authorization: Bearer {token}" for token in (node.token("r-read"), make_token(sub="r-read"))]
             for line in lines:
                 assert (await conns[0].request("GET", "/v1/kv/a/1", line)).status == 200
+
             apply_event(node)
             for line, statuses in zip(lines, expected, strict=True):
                 requests = zip((*conns, conns[0]), ("%zz", "a/1", "a/1"), strict=True)
@@ -277,10 +285,13 @@ async def test_formerly_valid_token_is_handled_the_same_on_both_paths(event: str
             await node.server.close()
             node.gate.close()
             await asyncio.to_thread(node.audit.close)
+
         entries = [json.loads(line) for line in node.log.read_text().splitlines()]
         found.append([{name: value for name, value in each.items() if name not in VOLATILE_FIELDS} for each in entries])
         found.append(node.gate.denied_total)
-    assert found[: len(found) // 2] == found[len(found) // 2 :]
+
+    half = len(found) // 2  # what the plain path did, and then what aiohttp did
+    assert found[:half] == found[half:]
 
 
 def plain_connection_count(node: HttpFixture) -> int:
@@ -294,11 +305,12 @@ async def test_non_plain_request_hands_the_connection_to_aiohttp_permanently(nod
         assert (await conn.request("PUT", "/v1/kv/a", body=b"v")).status == 200
         assert (await conn.request("GET", "/v1/kv/a")).body == b"v"
     assert plain_connection_count(node) == 1
+
     assert (await conn.request("GET", "/livez")).status == 200
-    assert (
-        await conn.request("GET", "/v1/kv?prefix=", "Accept: application/x-ndjson")
-    ).body == b'{"key":"a","value":"v"}\n'
+    streamed = await conn.request("GET", "/v1/kv?prefix=", "Accept: application/x-ndjson")
+    assert streamed.body == b'{"key":"a","value":"v"}\n'
     assert plain_connection_count(node) == 1
+
     assert (await conn.request("GET", "/livez", "Expect: more")).status == 200
     assert plain_connection_count(node) == 0
     assert (await conn.request("GET", "/v1/kv/a")).body == b"v"
@@ -317,6 +329,7 @@ async def test_fragmented_value_is_reassembled(node: HttpFixture) -> None:
     async with asyncio.timeout(10):
         while plain_connection_count(node):
             await asyncio.sleep(0)
+
     await conn.send(b"def")
     assert (await conn.reply()).status == 200
     assert node.store.records[b"a"].value == b"abcdef"
@@ -330,7 +343,9 @@ async def test_endless_pipelining_gets_backpressure(node: HttpFixture) -> None:
     await node.store.entered.wait()
     assert node.server._connections is not None
     (connection,) = node.server._connections._plain
-    ahead, stuck = 0, False
+
+    ahead = 0
+    stuck = False
     while not stuck:
         assert ahead < 20_000
         try:
@@ -339,6 +354,7 @@ async def test_endless_pipelining_gets_backpressure(node: HttpFixture) -> None:
         except TimeoutError:
             stuck = True
     assert len(connection._unread) < limits.HTTP_READ_BUFFER_BYTES + (512 << 10)
+
     node.store.gate.set()
     for _ in range(ahead + 1):  # the last one is still in the client's buffer
         assert (await conn.reply()).status == 200
@@ -350,6 +366,7 @@ async def test_client_that_does_not_read_responses_is_dropped(
     monkeypatch.setattr(limits, "HTTP_WRITE_S_MAX", 0.05)
     value = b"v" * limits.VALUE_BYTES_MAX
     assert (await node.request("PUT", "/v1/kv/a", body=value)).status == 200
+
     conn = await node.connect()
     await conn.send(b"GET /v1/kv/a HTTP/1.1\r\nHost: x\r\n\r\n" * 40)
     async with asyncio.timeout(10):
@@ -359,11 +376,14 @@ async def test_client_that_does_not_read_responses_is_dropped(
 
 async def test_a_silent_connection_is_closed(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection_module, "_SWEEP_S", 0.05)
-    conn, other = await node.connect(), await node.connect()
+    conn = await node.connect()
+    other = await node.connect()
     assert (await conn.request("PUT", "/v1/kv/a", body=b"v")).status == 200
     assert node.server._connections is not None
+
     node.server._connections._sweep()
     assert (await conn.request("GET", "/v1/kv/a")).body == b"v"
+
     monkeypatch.setattr(limits, "HTTP_IDLE_S_MAX", -1.0)
     node.server._connections._sweep()
     assert await conn.closed()

@@ -27,9 +27,11 @@ async def test_stream_can_be_named_like_a_route(node, name):
         event_id = await kv.publish(name, {"data": "x"})
         await kv.bound_stream(name, events=5)
         await kv.move_group(name, "g", after="0")
+
         assert [event.id for event in await kv.events(name)] == [event_id]
         assert await kv.acknowledge(name, "g", await kv.consume(name, "g", "c")) == 1
         assert (await kv.stream(name))["stream"] == name
+
         assert await kv.delete_group(name, "g")
         assert await kv.delete_stream(name) == 1
 
@@ -42,8 +44,10 @@ async def test_user_and_role_can_be_named_like_a_route(node, name):
         await kv.set_password(name, "a long password")
         await kv.grant_role(name, name)
         await kv.grant_permission(name, ["read"], key="k")
+
         assert (await kv.user(name))["roles"] == [name]
         assert len((await kv.role(name))["permissions"]) == 1
+
         await kv.revoke_permission(name, ["read"], key="k")
         await kv.revoke_role(name, name)
         await kv.delete_role(name)

@@ -24,7 +24,10 @@ async def filled(node):
     return node
 
 
-@pytest.mark.parametrize(("query", "expected"), [("text=true", [TEXT, BINARY]), ("", [ENCODED, BINARY])])
+@pytest.mark.parametrize(
+    ("query", "expected"),
+    [pytest.param("text=true", [TEXT, BINARY], id="text"), pytest.param("", [ENCODED, BINARY], id="default")],
+)
 async def test_gets_lists_batches_and_transactions(filled, query, expected):
     async def get(path):
         return (await filled.request("GET", f"{path}?{query}", "Accept: application/json")).json
@@ -55,6 +58,7 @@ async def test_concurrent_watches_each_get_their_own_form(filled):
     for connection, text in zip(connections, (b"true", b"false"), strict=True):
         await connection.send(b"GET /v1/watch?key=a&previous=true&text=%b HTTP/1.1\r\nHost: x\r\n\r\n" % text)
     await eventually(lambda: len(filled.store.watches) == 2)
+
     await filled.request("PUT", "/v1/kv/a", body=TEXT["value"].encode())
     await eventually(lambda: filled.store.watches.queued_changes_and_lag() == (0, 0))
     filled.store.not_ready = "no leader is known"  # ends the watches

@@ -11,6 +11,7 @@ from tests.support.servers.http_server import HttpFixture
 async def test_connection_ends_after_a_refusal_only_if_the_node_is_not_ready(
     node: HttpFixture, path, not_ready, header
 ):
-    node.store.fail, node.store.not_ready = NoQuorum("cut off"), not_ready
+    node.store.fail = NoQuorum("cut off")
+    node.store.not_ready = not_ready
     reply = await node.request("GET", path)
     assert (reply.status, reply.headers.get("Connection")) == (503, header)
