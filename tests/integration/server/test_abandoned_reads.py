@@ -83,6 +83,7 @@ async def test_etcd_grpc(etcd, monkeypatch):
     monkeypatch.setattr(etcd.server.services, "store", store_of)
     work = LongWork(lambda: store_of.call_args.args[0].cancelled)
     monkeypatch.setattr(Store, "view", work)
+
     async with channel("{}:{}".format(*etcd.server.address)) as grpc_channel:
         call = asyncio.ensure_future(Stub(grpc_channel).range(key=b"a", range_end=b"z"))
         await work.began.wait()

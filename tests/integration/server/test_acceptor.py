@@ -21,6 +21,7 @@ def test_waiting_connections_are_accepted_in_a_few_turns():
             with ExitStack() as clients:
                 for _ in range(count):
                     clients.enter_context(socket.create_connection(node.server.address))
+
                 turns = 0
                 while node.server.listener.connections < count:
                     await asyncio.sleep(0)
@@ -33,7 +34,8 @@ def test_waiting_connections_are_accepted_in_a_few_turns():
 
 @pytest.mark.parametrize("number", [errno.EMFILE, errno.ECONNABORTED])
 async def test_accepting_continues_after_an_error(number):
-    errors, accepted = [OSError(number, "injected")], []
+    errors = [OSError(number, "injected")]
+    accepted = []
 
     class FailingOnce(socket.socket):
         def accept(self):
@@ -45,6 +47,7 @@ async def test_accepting_continues_after_an_error(number):
     acceptor = Acceptor(listening, lambda client, _address: accepted.append(client))
     with closing(acceptor), socket.create_connection(listening.getsockname()):
         await eventually(lambda: accepted)
+
     with accepted[0] as client:
         assert client.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 

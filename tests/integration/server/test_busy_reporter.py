@@ -25,12 +25,13 @@ from kvstore.transport.messages import BUSY_REPORTS, Busy, TimeoutNow
 from tests.support.steady import PATIENCE_S, eventually, wait_for
 from tests.support.store.peers import Node, RawPeer, pair, started
 
-REPORT = Busy(7, True)
+REPORT = Busy(term=7, is_leader=True)
 
 
 @asynccontextmanager
 async def connected_pair(**settings):
-    a, b = Node("a"), Node("b", **settings)
+    a = Node("a")
+    b = Node("b", **settings)
     async with started(a, b):
         await pair(a, b)
         yield a, b
@@ -54,11 +55,15 @@ async def test_report_arrives_while_the_event_loop_computes_also_from_a_second_c
                 await eventually(lambda: reporter.connections() == {"b": True})
                 incoming = b.transport._registry.incoming["a"]._reporter.transport.get_extra_info("socket")
                 b.events.seen.clear()
-                poll, deadline = select.poll(), time.monotonic() + PATIENCE_S
+
+                # Spin without yielding to the event loop, until the child's report is in the socket.
+                poll = select.poll()
+                deadline = time.monotonic() + PATIENCE_S
                 poll.register(incoming, select.POLLIN)
                 while not poll.poll(0):
                     assert time.monotonic() < deadline
                 await b.events.until("message", "a", REPORT)
+
                 reporter._child.kill()
                 await eventually(lambda failures=failures: reporter.failures_total == failures)
                 assert b.events.count("lost") == 0
@@ -93,10 +98,18 @@ async def test_child_that_cannot_start_is_counted(monkeypatch, tmp_path):
             assert (reporter.failures_total, reporter.connections()) == (1, {"b": False})
 
 
-@pytest.mark.parametrize("wrong", [{"cluster_id": "other"}, {"name": "c"}, {"start": 1}])
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        pytest.param({"cluster_id": "other"}, id="cluster"),
+        pytest.param({"name": "c"}, id="name"),
+        pytest.param({"start": 1}, id="start"),
+    ],
+)
 async def test_reporter_of_another_process_is_refused(wrong):
     async with connected_pair() as (a, b):
-        raw, hello = await RawPeer.dial(b.address), msgspec.structs.replace(a.transport.reporter_hello, **wrong)
+        raw = await RawPeer.dial(b.address)
+        hello = msgspec.structs.replace(a.transport.reporter_hello, **wrong)
         raw.writer.write(framing.encode_greeting(hello) + framing.encode_message(REPORT))
         assert (await raw.read_rest(), b.events.messages()) == (b"", [])
         await raw.close()
@@ -105,13 +118,16 @@ async def test_reporter_of_another_process_is_refused(wrong):
 @pytest.mark.parametrize("cause", ["its node ends", "another message"])
 async def test_connection_of_a_reporter_is_closed(cause):
     async with connected_pair() as (a, b), asyncio.timeout(PATIENCE_S):
-        raw, hello = await RawPeer.dial(b.address), a.transport.reporter_hello
+        raw = await RawPeer.dial(b.address)
+        hello = a.transport.reporter_hello
         raw.writer.write(framing.encode_greeting(hello))
         assert await raw.read_greeting() == hello
+
         if cause == "its node ends":
             await a.transport.close()
         else:
-            raw.writer.write(framing.encode_message(TimeoutNow(7)))
+            raw.writer.write(framing.encode_message(TimeoutNow(term=7)))
+
         assert (await raw.read_rest(), b.events.messages()) == (b"", [])
         await raw.close()
 
@@ -122,6 +138,7 @@ def test_computing_process_is_busy_until_it_ticks_freezes_or_ends():
             detector = LongTurnDetector(lambda: read_main_thread(process.pid))
             wait_for(lambda: detector.is_busy(has_ticked=False))
             assert not detector.is_busy(has_ticked=True)
+
             process.send_signal(signal.SIGSTOP)
             os.waitpid(process.pid, os.WUNTRACED)
             assert not detector.is_busy(has_ticked=False)
@@ -131,7 +148,7 @@ def test_computing_process_is_busy_until_it_ticks_freezes_or_ends():
 
 
 def test_sleeping_thread_is_busy_only_while_its_cpu_time_grows():
-    detector = LongTurnDetector((ThreadState(False, cpu_time) for cpu_time in (5, 6, 6)).__next__)
+    detector = LongTurnDetector((ThreadState(is_runnable=False, cpu_time=cpu_time) for cpu_time in (5, 6, 6)).__next__)
     assert [detector.is_busy(has_ticked=False) for _ in range(3)] == [False, True, False]
 
 

@@ -30,13 +30,16 @@ async def interrupt_request(server, tls, cause, turn):
     client, write = client_of(server, tls)
     async with client:
         request = asyncio.ensure_future(write())
+
         for _ in range(turn):
             await asyncio.sleep(0)
         was_answered = request.done()
+
         if cause == "server closes":
             await server.close()
         request.cancel()
         await asyncio.gather(request, return_exceptions=True)
+
         if cause == "client cancels":
             assert await write()
             await server.close()
@@ -56,6 +59,7 @@ def test_interrupted_connection_leaves_nothing_behind(cause, server_type, secure
             MemoryStore(), Metrics(), listen=("127.0.0.1", 0), tls=certificates, drain_s=0, shutdown_s=0
         )
         was_answered = await interrupt_request(server, tls, cause, turn)
+
         while open_sockets() - sockets:  # a client's side closes a few turns later
             await asyncio.sleep(0)
         await server.listener.drained(timeout_s=3_600)

@@ -46,7 +46,8 @@ class InterruptedConnector:
 
 async def interrupt_dial(cause, turn, connector_type, tls):
     """Returns whether the interruption came only after the handshake."""
-    a, b = Node("a", tls=tls.get("a"), connector=lambda *_: connector), Node("b", tls=tls.get("b"))
+    a = Node("a", tls=tls.get("a"), connector=lambda *_: connector)
+    b = Node("b", tls=tls.get("b"))
     was_connected = asyncio.get_running_loop().create_future()
 
     def interrupt():
@@ -62,6 +63,7 @@ async def interrupt_dial(cause, turn, connector_type, tls):
         b.transport.add_peer("a", a.address)
         a.transport.add_peer("b", b.address)
         await was_connected
+
         if cause == "dialer closes":
             await a.transport.close()
         elif cause == "acceptor closes":

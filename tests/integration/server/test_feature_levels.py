@@ -36,16 +36,19 @@ async def test_a_restored_majority_has_the_highest_level_or_its_hold_when_it_is_
     *configs, _absent = configs_of(tmp_path, ["n1", "n2", "n3"], feature_level_max=hold)
     for config in configs:
         restore(OsDisk(), OLD_BACKUP, config.data_dir, bootstrap_of(config), random.Random(), without_auth=True)
+
     async with serving(*configs) as servers:
         for server in servers:
             await eventually(lambda node=server._node: node.ready() is None)
             assert server._node.machine.feature_level == (hold or LEVEL)
+
         host, port = servers[0]._protocols["http"].address
         async with AsyncClient(f"http://{host}:{port}") as client:
             view = await client.cluster()
         assert view.feature_level == (hold or LEVEL)
         shown = [(member.feature_level_known, member.feature_level_max) for member in view.members]
         assert shown == [(LEVEL, hold), (LEVEL, hold), (None, None)]
+
         connection = HttpConnection(*await asyncio.open_connection(host, port))
         metrics = (await connection.request("GET", "/metrics")).body.decode().replace(".0\n", "\n")
         connection.writer.close()
@@ -60,6 +63,7 @@ async def test_the_time_of_a_restore_is_recorded_when_the_hold_ends(tmp_path):
         node = server._node
         await eventually(lambda: node.ready() is None)
         assert not node.machine.restored_ms
+
         # Without an election, as when the last member with a hold is a follower.
         node.announcements.own = node.announcements.own._replace(feature_level_max=None)
         await eventually(lambda: node.machine.feature_level == LEVEL)
@@ -85,9 +89,11 @@ ADVICE = f"feature level {LEVEL + 1}, but this version .* only levels up to {LEV
 async def test_an_unknown_level_in_the_log_stops_the_node_with_advice(tmp_path):
     (config,) = configs_of(tmp_path, ["n1"])
     await write_as_a_newer_version(config, snapshot=False)
+
     with capture_logs() as logged:
         async with serving(config) as (server,), asyncio.timeout(PATIENCE_S):
             assert await server.until_stopped() == 7
+
     (stopped,) = (line for line in logged if line["log_level"] == "error")
     assert re.search(ADVICE, stopped["error"])
     assert "exc_info" not in stopped

@@ -30,7 +30,8 @@ class Site:
     """Makes the settings of clusters that share a CA."""
 
     def __init__(self, directory):
-        self.directory, self.ca = directory, str(authority.make_ca(directory).cert)
+        self.directory = directory
+        self.ca = str(authority.make_ca(directory).cert)
 
     def cluster(self, token, names, **settings):
         configs = []
@@ -69,12 +70,12 @@ async def ready(*servers):
 
 
 async def test_first_read_of_each_restore_is_above_all_earlier_revisions(site):
-    last = 2 * REVISIONS_SKIPPED
+    last_revision = 2 * REVISIONS_SKIPPED
     for token, names in (("first", "a1 a2"), ("second", "b1")):
         async with serving(*site.restored(token, names)) as servers, site.client(*servers) as client:
             await eventually(lambda servers=servers: not servers[0]._node.unreachable())
-            assert (await client.range(b"", limit=1)).revision > last
-            last = (await client.put("k", "v", idempotency_key=token)).revision
+            assert (await client.range(b"", limit=1)).revision > last_revision
+            last_revision = (await client.put("k", "v", idempotency_key=token)).revision
 
 
 async def test_former_members_stay_fenced_until_the_fence_is_lifted(site, monkeypatch):
@@ -83,19 +84,24 @@ async def test_former_members_stay_fenced_until_the_fence_is_lifted(site, monkey
     async with serving(*old) as former, site.client(*former) as client:
         await ready(*former)
         await client.put("k", "kept", idempotency_key="k")
+
         async with serving(*new) as (successor,):
             await eventually(lambda: len(alarms(successor, "former_member")) == 2)
             assert "it is fenced" in alarms(successor, "former_member")["a1"]
+
     async with serving(*old) as former, site.client(*former) as client:
         for level in ("one", "quorum"):
             for request in (client.get("k", level=level), client.put("k", "lost", level=level)):
                 with pytest.raises(NotAVoter, match="is fenced"):
                     await request
+
         assert [CliRunner().invoke(unfence, [each.data_dir]).exit_code for each in old] == [0, 0]
         await ready(*former)
+
         async with serving(*new) as (successor,):
             await eventually(lambda: "not fenced" in alarms(successor, "former_member").get("a1", ""))
             assert (await client.get("k", level="one")).value == b"kept"
+
             await asyncio.gather(*(each.close() for each in former))
             monkeypatch.setattr("kvstore.node.lineage.FORMER_MEMBER_SILENCE_S", 0.1)
             await eventually(lambda: not alarms(successor, "former_member"))
@@ -110,6 +116,7 @@ async def test_former_member_is_fenced_when_it_dials_a_host_that_was_restored(si
     ]
     for config in new:
         restore(OsDisk(), BACKUP, config.data_dir, bootstrap_of(config), random.Random())
+
     async with serving(*new, lost) as (successor, _, former):
         await eventually(lambda: alarms(former, "fenced") and alarms(successor, "former_member"))
 
@@ -124,14 +131,17 @@ async def test_nothing_else_fences(site, tmp_path, monkeypatch, case):
         "not restored": lambda: site.cluster("new", "b1", fence_tokens=REPLACES_OLD),
         "another CA": lambda: Site(tmp_path / "other").restored("new", "b1", fence_tokens=REPLACES_OLD),
     }[case]()
+
     async with serving(old, new) as (healthy, other):
         if case != "no majority":
             await ready(other)
+
         await other._node.engine._context.transport.probe("a1", old.listen_peer)
         if case != "another CA":
             await eventually(lambda: healthy._node.engine._context.transport.stats.handshakes_refused)
+
         guard = healthy._node.engine._context.transport._registry.other_clusters
-        guard.on_contact("b1", Lineage("ab", 1, REPLACES_OLD), authenticated=False)
+        guard.on_contact("b1", Lineage(cluster_id="ab", began_ms=1, replaces=REPLACES_OLD), authenticated=False)
         assert healthy._node.fence.reason is None
 
 
@@ -141,11 +151,14 @@ async def test_client_does_not_go_back_but_accepts_a_newer_cluster(site, predece
         await ready(old)
         async with serving(*site.restored("new", "b1")) as (new,), site.client(new, old) as client:
             await client.put("k", "new")
+
             listen = new._config.listen._replace(port=new._protocols["http"].address[1])
             await new.close()
+
             with pytest.raises(CannotConnect, match="older cluster"):
                 await client.put("k", "lost", idempotency_key="k")
             assert old._node.machine.get(b"k") is None
+
             async with serving(*site.cluster("empty", "c1", listen=listen)) as (empty,):
                 await ready(empty)
                 assert (await client.put("k", "v")).revision == 1

@@ -98,6 +98,7 @@ def test_only_repeated_and_recent_loss_counts(monkeypatch, seconds, ratio):
     monkeypatch.setattr(packet_loss, "read_counts", lambda history: PacketCounts(*map(sum, zip(*history, strict=True))))
     connections = {}
     monitor = LossMonitor(lambda: connections)
+
     for packets in seconds:
         if packets is None:
             connections["b"] = None

@@ -50,10 +50,10 @@ def dns(monkeypatch):
 
 @pytest.fixture
 async def pair():
-    """The transports of `a` and `b`, and the port of `b`."""
+    """The transport of `a`, and the port of `b`."""
     transports = [
         PeerTransport(
-            hello=Peer(name, name, 1, ""),
+            hello=Peer(name, identity=name, incarnation=1, http=""),
             cluster_id="c1",
             events=Mock(),
             authorize=lambda _peer: None,
@@ -79,8 +79,10 @@ async def test_hanging_lookups_do_not_delay_another_name(dns, pair):
     for number, host in enumerate(dns.hanging):
         transport.add_peer(f"dead{number}", (host, port))
     await eventually(lambda: failed_dials(transport, "dead0") >= 3)
+
     transport.add_peer("b", ("b.test", port))
     await eventually(lambda: transport.peer("b"))
+
     assert {dns.lookups[host] for host in dns.hanging} == {1}
 
 
@@ -89,7 +91,9 @@ async def test_slow_lookup_result_is_used_by_a_later_attempt(dns, pair):
     dns.hanging = {"b.test"}
     transport.add_peer("b", ("b.test", port))
     await eventually(lambda: failed_dials(transport, "b") >= 2)
-    first, dns.released = dns.released, threading.Event()  # later lookups hang again
+
+    first = dns.released
+    dns.released = threading.Event()  # later lookups hang again
     first.set()
     await eventually(lambda: transport.peer("b"))
 
@@ -115,8 +119,10 @@ async def test_addresses_survive_dns_failures_but_not_removal_of_the_name(dns, m
         monkeypatch.setattr(f"kvstore.transport.resolver.{name}", 60.0)
     connector = NameConnector("b.test", 1)
     await connector.resolve()
+
     dns.error = socket.EAI_AGAIN
     await connector.resolve()
+
     dns.error = socket.EAI_NONAME
     with pytest.raises(OSError, match=r"cannot look up b\.test: .*lookup failed"):
         await connector.resolve()

@@ -41,8 +41,10 @@ async def test_requests_are_drained_before_the_peers_are_disconnected(
             closed.append(type(self))
 
         monkeypatch.setattr(part, "close", close)
+
     await server.start()
     await server.close()
+
     assert (set(closed[:2]), closed[2:]) == ({HttpServer, RedisServer}, [PeerTransport])
 
 
@@ -51,7 +53,10 @@ async def test_member_with_a_redis_port_restarts(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr(Server, "_set_up_process", lambda _: None)
     peers = {name: f"127.0.0.1:{port}" for name, port in zip(("n1", "n2"), free_ports(2), strict=True)}
     common = {"listen": "127.0.0.1:0", "listen_redis": "127.0.0.1:0", "peers": [*map("=".join, peers.items())]}
-    configs = [load(common | {"name": n, "data_dir": str(tmp_path / n), "listen_peer": peers[n]}) for n in peers]
+    configs = [
+        load(common | {"name": name, "data_dir": str(tmp_path / name), "listen_peer": peers[name]}) for name in peers
+    ]
+
     for _ in range(2):
         servers = [Server(config) for config in configs]
         try:
@@ -63,11 +68,12 @@ async def test_member_with_a_redis_port_restarts(tmp_path: Path, monkeypatch: py
 
 
 async def test_a_slow_request_of_every_protocol_is_logged(server: Server) -> None:
-    server._slow.threshold_s = -1.0
+    server._slow.threshold_s = -1.0  # every request counts as slow
     await server.start()
     conns = {
         name: HttpConnection(*await asyncio.open_connection(*each.address)) for name, each in server._protocols.items()
     }
+
     try:
         with capture_logs() as logged:
             async with asyncio.timeout(60):
@@ -79,6 +85,7 @@ async def test_a_slow_request_of_every_protocol_is_logged(server: Server) -> Non
         for conn in conns.values():
             conn.writer.close()
         await server.close()
+
     assert [line["protocol"] for line in logged if line["event"] == "slow_request"] == ["http", "etcd", "redis"]
 
 
@@ -89,6 +96,7 @@ async def test_node_stops_when_its_files_are_deleted(server, tmp_path, monkeypat
     try:
         await eventually(lambda: server._node.ready() is None)
         assert not server._stopped.done()
+
         shutil.rmtree(tmp_path / part, ignore_errors=True)
         assert await asyncio.wait_for(server.until_stopped(), PATIENCE_S) == CorruptData.exit_code
         assert not [record for record in caplog.records if record.exc_info], "a traceback hides the message"

@@ -64,9 +64,9 @@ async def sliced_reply(request, *, atomic=0):
 @pytest.mark.parametrize(
     ("accept", "records_of"),
     [
-        ("application/json", lambda body: json.loads(body)["records"]),
-        ("application/msgpack", lambda body: msgspec.msgpack.decode(body)["records"]),
-        ("application/x-ndjson", lambda body: map(json.loads, body.splitlines())),
+        pytest.param("application/json", lambda body: json.loads(body)["records"], id="json"),
+        pytest.param("application/msgpack", lambda body: msgspec.msgpack.decode(body)["records"], id="msgpack"),
+        pytest.param("application/x-ndjson", lambda body: map(json.loads, body.splitlines()), id="ndjson"),
     ],
 )
 async def test_large_http_range_is_sliced(node, accept, records_of):
@@ -93,6 +93,7 @@ async def test_sorted_etcd_range_is_stable(etcd, limit):
     response = await sliced_reply(
         lambda: etcd.stub.range(**ALL_KEYS, sort_target="VALUE", sort_order="DESCEND", limit=limit)
     )
+
     expected = sorted(KEYS, key=lambda key: int(key[1:]) % 7, reverse=True)
     assert [kv.key for kv in response.kvs] == expected[: limit or None]
     assert (response.count, response.more) == (len(KEYS), 0 < limit < len(KEYS))
@@ -110,8 +111,10 @@ async def test_large_etcd_transaction_is_sliced(etcd):
 async def test_ranges_work_at_more_past_revisions_than_the_cache_holds(etcd):
     for key in KEYS[::2]:
         etcd.store.apply(commands.delete(key))
+
     with TurnMeter() as meter:
         responses = await asyncio.gather(*(etcd.stub.range(**ALL_KEYS, revision=count + 1) for count in range(1, 21)))
+
     assert [[kv.key for kv in response.kvs] for response in responses] == [KEYS[:count] for count in range(1, 21)]
     assert [response.count for response in responses] == list(range(1, 21))
     assert meter.total > 20 * len(KEYS)
@@ -121,22 +124,29 @@ async def test_ranges_work_at_more_past_revisions_than_the_cache_holds(etcd):
 @pytest.mark.parametrize("route", ["keys", "usage", "dump"])
 async def test_concurrent_keyspace_pages_are_built_in_separate_loop_iterations(node, route):
     fill(node.store)
+
     with TurnMeter() as meter:
         replies = await asyncio.gather(*(node.request("GET", f"/v1/{route}?prefix=k") for _ in range(CLIENTS)))
+
     assert [reply.status for reply in replies] == [200] * CLIENTS
     assert len(KEYS) <= meter.longest < meter.total // 2
 
 
 async def test_events_are_decoded_in_slices(node, monkeypatch):
     for key in KEYS:
-        node.store.apply(commands.stream(b"s", stream_actions.Add(b"", pack_fields([b"key", key]), None, 0)))
-    decoded, most = mock.Mock(side_effect=streams.event_of), 0
+        node.store.apply(
+            commands.stream(b"s", stream_actions.Add(b"", pack_fields([b"key", key]), trim=None, must_exist=0))
+        )
+    decoded = mock.Mock(side_effect=streams.event_of)
+    most_per_turn = 0
     monkeypatch.setattr(streams, "event_of", decoded)
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 50)
+
     reading = asyncio.ensure_future(node.request("GET", f"/v1/streams/s?limit={len(KEYS)}"))
     while not reading.done():
         before = decoded.call_count
         await asyncio.sleep(0)
-        most = max(most, decoded.call_count - before)
+        most_per_turn = max(most_per_turn, decoded.call_count - before)
+
     assert [event["fields"]["key"].encode() for event in reading.result().json["events"]] == KEYS
-    assert 0 < most <= 2 * limits.SLICE_ITEMS_MAX
+    assert 0 < most_per_turn <= 2 * limits.SLICE_ITEMS_MAX

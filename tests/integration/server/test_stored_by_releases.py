@@ -51,7 +51,8 @@ def recorded_contents(path: Path) -> dict[str, Any]:
 @pytest.fixture(autouse=True)
 def _restore_process_settings() -> Iterator[None]:
     """Restores the process-wide settings that a node changes."""
-    threshold, interval = gc.get_threshold(), sys.getswitchinterval()
+    threshold = gc.get_threshold()
+    interval = sys.getswitchinterval()
     silence_logs()
     yield
     gc.set_threshold(*threshold)
@@ -86,13 +87,15 @@ async def running_nodes(home: Path, **settings: Any) -> AsyncIterator[list[HttpC
     candidates = free_ports(2 * len(names) + 1)
     ports = [port for port in candidates if f"127.0.0.1:{port}" != settings.get("listen_redis")][: 2 * len(names)]
     peers = {name: f"127.0.0.1:{port}" for name, port in zip(names, ports, strict=False)}
+
     async with AsyncExitStack() as running:
         for name, port in zip(names, ports[len(names) :], strict=True):
             others = [f"{other}={peer}" for other, peer in peers.items() if other != name]
-            at = {"listen": f"127.0.0.1:{port}", "listen_peer": peers[name], "peers": others}
-            server = Server(load({"name": name, "data_dir": str(home / name), **at, **settings}))
+            addresses = {"listen": f"127.0.0.1:{port}", "listen_peer": peers[name], "peers": others}
+            server = Server(load({"name": name, "data_dir": str(home / name), **addresses, **settings}))
             running.push_async_callback(server.close)
             await server.start()
+
         servers = [HttpClient(f"http://127.0.0.1:{port}") for port in ports[len(names) :]]
         await asyncio.to_thread(wait_until, lambda: all(node.ready() for node in servers), "a node is not ready")
         yield servers
@@ -126,8 +129,8 @@ def assert_contents(found: dict[str, Any], stored: dict[str, Any]) -> None:
 def assert_retries_are_deduplicated(server: HttpClient, recorded: dict[str, Any]) -> None:
     """Each idempotent write, when resent, gets its original response and is not applied again."""
     for method, path, body, headers, status, response in recorded["repeats"]:
-        now, found = server.request(method, path, base64.b64decode(body), headers)
-        assert now == status, found
+        found_status, found = server.request(method, path, base64.b64decode(body), headers)
+        assert found_status == status, found
         assert_subset(found, response, f"{method} {path} {headers}")
 
 
@@ -138,6 +141,7 @@ def assert_pending_writes_committed(server: HttpClient, recorded: dict[str, Any]
         wait_until(lambda at=receipt: server("GET", f"/v1/receipts/{at}")["state"] != "pending", receipt)
         assert server("GET", f"/v1/receipts/{receipt}")["state"] == "committed"
         expected[key] = value
+
     for key, value in expected.items():
         status, record = server.request("GET", f"/v1/kv/{key}", headers={"Accept": "application/json"})
         assert (status, record.get("value_base64")) == (404 if value is None else 200, value)
@@ -192,6 +196,7 @@ async def test_old_data_directory_keeps_its_contents(
             assert_retries_are_deduplicated(server, recorded)
         if "redis" in recorded:
             assert redis(redis_port, [command for command, _ in recorded["redis"]]) == recorded["redis"]
+
         written = servers[0]("PUT", "/v1/kv/next", b"value")
         assert written["revision"] == recorded["revision"] + len(recorded["pending"]) + 1
         if "level_9" in recorded:
@@ -203,6 +208,7 @@ async def test_old_data_directory_keeps_its_contents(
     if "level_9" in recorded and version_of(stored.parent) < (0, 15):
         # The EXPIRE that `observe` sends would add a value stamp, which the recorded sizes do not include.
         hold = {"feature_level_max": VALUE_STAMPS - 1}
+
     async with running_nodes(home, **key_settings(stored, tmp_path), **listen, **hold) as servers:
         await asyncio.to_thread(compare, servers)
 
@@ -243,11 +249,13 @@ async def test_a_backup_is_verified_and_restored(
     recorded = recorded_contents(backup)
     keys = key_settings(backup, tmp_path)
     options = [f"--encryption-key-file={path}" for path in keys.values()]
+
     assert run(["snapshot", "verify", str(backup), *options, "-o", "json"]) == 0
     verified = json.loads(capfd.readouterr().out)
     if "collections" not in recorded["verified"]:  # before 0.11.0, `keys` counted strings only
         verified["keys"] -= verified["collections"] + verified["streams"]
     assert_subset(verified, recorded["verified"])
+
     home = tmp_path / "nodes"
     home.mkdir()
     assert run(["snapshot", "restore", str(backup), f"--data-dir={home / 'n1'}", *options]) == 0
@@ -274,6 +282,7 @@ async def test_unexpired_ttls_are_kept_and_converted_to_deadlines(stored, tmp_pa
         assert run(["snapshot", "restore", str(stored), f"--data-dir={home / 'n1'}"]) == 0
     else:
         home = unpack(stored, tmp_path)
+
     set_wall_clock(recorded["now_ms"], monkeypatch)
     (port,) = free_ports(1)
     parts = "1" if stored in BACKUPS else "12"
@@ -294,6 +303,7 @@ async def test_unexpired_ttls_are_kept_and_converted_to_deadlines(stored, tmp_pa
             return {key["key"] for lease in leases for key in lease.get("keys", ())}
 
         check_times()
+
         redis(port, ["SET first v PX 1"])
         wait_until(lambda: not any(key.startswith("__db2__:") for key in leased_keys()), "leases stay in database 2")
         wait_until(lambda: server.request("HEAD", "/v1/kv/first")[0] == 404, "a key does not expire")
@@ -327,6 +337,7 @@ async def test_results_that_depend_on_a_feature_level_stay_the_same(stored, tmp_
     recorded = recorded_contents(stored)
     set_wall_clock(recorded["now_ms"], monkeypatch)
     (port,) = free_ports(1)
+
     async with running_nodes(unpack(stored, tmp_path), listen_redis=f"127.0.0.1:{port}") as (server,):
         assert await asyncio.to_thread(level.observe, server, port) == recorded[field]
 
@@ -345,6 +356,7 @@ async def test_old_data_directories_are_recovered_with_their_pending_writes(
     keys = [f"--encryption-key-file={path}" for path in settings.values()]
     old = [str(path) for path in unpack(stored, tmp_path).iterdir() if path.is_dir()]
     new = ["--name=r1", f"--data-dir={tmp_path}/new/r1", "--without-auth", "--yes"]
+
     assert await asyncio.to_thread(run, ["member", "recover", *old, *new, *keys]) == 0
 
     assert recorded["pending"]

@@ -19,25 +19,35 @@ async def assert_no_further_message(node):
     assert len(node.events.messages()) == delivered
 
 
-@pytest.mark.parametrize("keepalive", [ReadRound(7, KEEPALIVE), ReadRoundReply(7, KEEPALIVE)])
+@pytest.mark.parametrize(
+    "keepalive",
+    [
+        pytest.param(ReadRound(7, KEEPALIVE), id="of a leader"),
+        pytest.param(ReadRoundReply(7, KEEPALIVE), id="of a follower"),
+    ],
+)
 async def test_keepalives_are_delivered_until_the_pause_ends(keepalive):
-    a, b = Node("a"), Node("b")
+    a = Node("a")
+    b = Node("b")
     async with started(a, b):
         await pair(a, b)
-        a.transport.send("b", Pause(7, isinstance(keepalive, ReadRound), INTERVAL_MS))
+        a.transport.send("b", Pause(term=7, is_leader=isinstance(keepalive, ReadRound), interval_ms=INTERVAL_MS))
         await b.events.until("message", "a", keepalive, times=5)
-        a.transport.send("b", Pause(0, False, 0))
+
+        a.transport.send("b", Pause(term=0, is_leader=False, interval_ms=0))  # ends the pause
         a.transport.send("b", MARKER)
         await b.events.until("message", "a", MARKER)
         await assert_no_further_message(b)
 
 
 async def test_a_pause_ends_with_its_connection():
-    a, b = Node("a"), Node("b")
+    a = Node("a")
+    b = Node("b")
     async with started(a, b):
         await pair(a, b)
-        a.transport.send("b", Pause(7, True, INTERVAL_MS))
+        a.transport.send("b", Pause(term=7, is_leader=True, interval_ms=INTERVAL_MS))
         await b.events.until("message", "a")
+
         await a.transport.close()
         await b.events.until("lost", "a")
         await assert_no_further_message(b)
@@ -45,9 +55,10 @@ async def test_a_pause_ends_with_its_connection():
 
 async def test_a_pause_that_is_never_ended_expires(monkeypatch):
     monkeypatch.setattr(limits, "PEER_PAUSE_S_MAX", 3.5 * INTERVAL_S)
-    a, b = Node("a"), Node("b")
+    a = Node("a")
+    b = Node("b")
     async with started(a, b):
         await pair(a, b)
-        a.transport.send("b", Pause(7, True, INTERVAL_MS))
+        a.transport.send("b", Pause(term=7, is_leader=True, interval_ms=INTERVAL_MS))
         await b.events.until("message", "a", times=3)
         await assert_no_further_message(b)

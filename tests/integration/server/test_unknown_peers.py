@@ -21,7 +21,17 @@ class IgnoredEvents:
 
 async def greet(port: int, name: str) -> framing.Greeting:
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    writer.write(framing.encode_greeting(framing.Hello(1, CLUSTER_ID, name, f"id of {name}", 1, "", "127.0.0.1:1")))
+    hello = framing.Hello(
+        protocol=1,
+        cluster_id=CLUSTER_ID,
+        name=name,
+        identity=f"id of {name}",
+        incarnation=1,
+        http="",
+        address="127.0.0.1:1",
+    )
+    writer.write(framing.encode_greeting(hello))
+
     decoder = framing.FrameDecoder()
     async with asyncio.timeout(10):
         while (payload := decoder.next_payload()) is None:
@@ -36,7 +46,10 @@ async def test_peer_using_the_nodes_own_name_is_refused_and_counted() -> None:
     loop = asyncio.get_running_loop()
     failures: list[dict[str, Any]] = []
     loop.set_exception_handler(lambda _loop, context: failures.append(context))
-    members = tuple(Member(name, "127.0.0.1:1", "", True, f"id of {name}") for name in ("n1", "n2"))
+
+    members = tuple(
+        Member(name, peer="127.0.0.1:1", http="", voter=True, identity=f"id of {name}") for name in ("n1", "n2")
+    )
     connections = Connections(
         loop=loop,
         name="n1",
@@ -46,21 +59,22 @@ async def test_peer_using_the_nodes_own_name_is_refused_and_counted() -> None:
         last_position=lambda: (1, 1),
     )
     transport = PeerTransport(
-        hello=Peer("n1", "id of n1", 1, "", "127.0.0.1:1"),
+        hello=Peer("n1", identity="id of n1", incarnation=1, http="", address="127.0.0.1:1"),
         cluster_id=CLUSTER_ID,
         events=IgnoredEvents(),
         authorize=connections.authorize,
         admits_unknown=connections.accept_non_member,
     )
     await connections.start(transport)
+
     try:
         assert transport.address is not None
         greeting = await greet(transport.address[1], "n1")
         assert greeting == framing.Refusal("n1 is not a peer of n1")
         assert transport.stats.handshakes_refused == 1
-        assert isinstance(await greet(transport.address[1], "n3"), framing.Hello), (
-            "a stranger of this cluster is let in"
-        )
+
+        greeting = await greet(transport.address[1], "n3")
+        assert isinstance(greeting, framing.Hello), "a stranger of this cluster is let in"
         assert failures == [], json.dumps([str(each) for each in failures])
     finally:
         connections.close()

@@ -48,7 +48,9 @@ class InProcessWorker:
         """The worker exits by itself once its link is closed."""
 
     def poll(self) -> int | None:
-        return self._task.result() or 0 if self._task.done() else None
+        if not self._task.done():
+            return None
+        return self._task.result() or 0
 
 
 class NodeWithWorker:
@@ -59,6 +61,14 @@ class NodeWithWorker:
     @property
     def worker(self) -> pool.Worker | None:
         return self.server._workers._workers.get(1)
+
+    @property
+    def redis_services_of_worker(self) -> Any:
+        return self.worker.process.worker._servers["redis"]._services
+
+    def is_ready(self) -> bool:
+        why_not_ready = self.server._node.ready()
+        return not why_not_ready
 
     def connection_counts(self, protocol: str = "http") -> tuple[int, int]:
         """The connections of the worker, and of the main process."""
@@ -96,7 +106,7 @@ async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
         nodes.append(node := NodeWithWorker(Server(config)))
         await node.server.start()
         if wait:
-            await eventually(lambda: node.worker is not None and node.worker.accepts and not node.server._node.ready())
+            await eventually(lambda: node.worker is not None and node.worker.accepts and node.is_ready())
         return node
 
     yield start
@@ -120,13 +130,16 @@ async def test_worker_serves_every_protocol_from_the_first_connection(start) -> 
     node = await start(wait=False)
     http, redis_conn, etcd = [await node.connect(protocol) for protocol in ("http", "redis", "etcd")]
     assert (await http.request("GET", "/livez")).status == 200
-    await eventually(lambda: not node.server._node.ready())
+    await eventually(node.is_ready)
+
     assert (await http.request("PUT", "/v1/kv/n", body=b"41")).status == 200
     assert await call_redis(redis_conn, "INCR", "n") == b":42\r\n"
+
     ranged = json.loads((await etcd.request("POST", "/v3/kv/range", body=b'{"key":"bg=="}')).body)
     members = json.loads((await etcd.request("POST", "/v3/cluster/member/list", body=b"{}")).body)["members"]
     assert ranged["kvs"][0]["value"] == "NDI="
     assert [member["clientURLs"] for member in members] == [[node.server._protocols["etcd"].url]]
+
     assert [node.connection_counts(protocol) for protocol in ("http", "redis", "etcd")] == [(1, 0)] * 3
 
 
@@ -141,6 +154,7 @@ async def test_per_address_limit_is_node_wide(start) -> None:
     node = await start(connections_per_address=2)
     in_worker, _ = await node.connect_to_both()
     assert (await (await node.connect()).request("GET", "/livez")).status == 429
+
     in_worker.writer.close()
     await eventually(lambda: node.server._protocols["http"].listener.has_room("127.0.0.1"))
     assert (await (await node.connect()).request("GET", "/livez")).status == 200
@@ -148,36 +162,55 @@ async def test_per_address_limit_is_node_wide(start) -> None:
 
 
 async def test_metrics_are_node_wide_and_outlive_a_worker(start) -> None:
-    node, puts = await start(), 'kv_http_requests_total{method="PUT",route="/v1/kv/{key}",status="200"}'
-    conns = await node.connect_to_both()
-    for conn in conns:
+    node = await start()
+    puts = 'kv_http_requests_total{method="PUT",route="/v1/kv/{key}",status="200"}'
+    in_worker, in_main = await node.connect_to_both()
+    for conn in (in_worker, in_main):
         await conn.request("PUT", "/v1/kv/k", body=b"v")
-    for conn in (*conns, await node.connect("etcd")):
+
+    # Each process and port reports the totals of the node.
+    for conn in (in_worker, in_main, await node.connect("etcd")):
         assert [await metric_value(conn, name) for name in (puts, "kv_http_connections", "kv_store_keys")] == [2, 2, 1]
-    exported = re.findall(
-        r"^(kv_worker\w+)[ {]", (await conns[0].request("GET", "/metrics")).body.decode(), re.MULTILINE
-    )
+
+    text = (await in_worker.request("GET", "/metrics")).body.decode()
+    exported = re.findall(r"^(kv_worker\w+)[ {]", text, re.MULTILINE)
     assert exported == [name for name in ROWS if name.startswith("kv_worker")]
-    assert (await conns[0].request("GET", "/v1/metrics/recent")).status == 200
-    first = node.worker
-    first.link.close("cut off")
-    assert await conns[0].reader.read() == b""
-    await eventually(lambda: node.worker not in (None, first) and node.worker.accepts)
-    samples = puts, "kv_http_connections", "kv_worker_restarts_total", 'kv_worker_connections{worker="1"}'
-    assert [await metric_value(conns[1], name) for name in samples] == [2, 1, 1, 0]
+    assert (await in_worker.request("GET", "/v1/metrics/recent")).status == 200
+
+    first_worker = node.worker
+    first_worker.link.close("cut off")
+    assert await in_worker.reader.read() == b""
+    await eventually(lambda: node.worker not in (None, first_worker) and node.worker.accepts)
+
+    # The put that the first worker served still counts, but its connection does not.
+    expected = {
+        puts: 2,
+        "kv_http_connections": 1,
+        "kv_worker_restarts_total": 1,
+        'kv_worker_connections{worker="1"}': 0,
+    }
+    assert {name: await metric_value(in_main, name) for name in expected} == expected
+
+    # The new worker takes the next connection.
     assert (await (await node.connect()).request("GET", "/v1/kv/k")).body == b"v"
     assert node.connection_counts() == (1, 1)
 
 
 async def test_login_attempts_are_limited_and_audited_for_the_node(start, tmp_path: Path) -> None:
+    async def log_in(conn: HttpConnection, password: str) -> int:
+        body = json.dumps({"user": "root", "password": password}).encode()
+        return (await conn.request("POST", "/v1/auth/token", body=body)).status
+
     node = await start(audit_log=str(tmp_path / "audit"))
     conns = await node.connect_to_both()
     assert (await conns[0].request("POST", "/v1/auth/enable", body=b'{"password":"long enough"}')).status == 200
+    assert await log_in(conns[0], "long enough") == 200
+
+    # The wrong passwords go to the two processes in turn.
     tries = range(limits.LOGIN_TRIES_MAX + 2)
-    right, *wrong = (json.dumps({"user": "root", "password": str(each)}).encode() for each in ("long enough", *tries))
-    assert (await conns[0].request("POST", "/v1/auth/token", body=right)).status == 200
-    statuses = [(await conns[each % 2].request("POST", "/v1/auth/token", body=wrong[each])).status for each in tries]
+    statuses = [await log_in(conns[number % 2], password=str(number)) for number in tries]
     assert statuses == [401] * limits.LOGIN_TRIES_MAX + [429, 429]
+
     assert (await conns[0].request("GET", "/v1/kv/k")).status == 401
     await eventually(lambda: '"keys": ["k"]' in (tmp_path / "audit").read_text())
     assert (tmp_path / "audit").read_text().count('"what": "login"') == 1 + len(tries)
@@ -190,21 +223,26 @@ async def test_a_worker_requeues_a_pop_whose_reply_is_not_acknowledged(start, mo
     node = await start()
     vanished = await node.connect("redis")
     await vanished.send(hiredis.pack_command(("BLPOP", "jobs", "0")))
-    await eventually(lambda: node.worker.process.worker._servers["redis"]._services.blocked_clients)
+    await eventually(lambda: node.redis_services_of_worker.blocked_clients)
     drop_incoming_packets(vanished.writer)
+
     healthy = await node.connect("redis")
     await healthy.send(hiredis.pack_command(("RPUSH", "jobs", "a")))
     assert await healthy.reader.readline() == b":1\r\n"
+
     collections = node.server._node.machine.collections
     await eventually(lambda: collections.version >= 3 and collections.get(b"jobs"))  # pushed, popped, put back
 
 
 async def test_a_node_that_stops_drains_its_worker(start) -> None:
     node = await start()
-    conn, worker = await node.connect("redis"), node.worker
+    conn = await node.connect("redis")
+    worker = node.worker
     await conn.send(hiredis.pack_command(("BLPOP", "jobs", "0")))
-    services = worker.process.worker._servers["redis"]._services
+    services = node.redis_services_of_worker
     await eventually(lambda: services.waiters.blocked)
+
     await node.server.close()
+
     assert await conn.reader.read() == b""
     assert worker.link.closed.result() == "it has drained"
