@@ -21,18 +21,21 @@ def test_watch_delivers_the_changes_from_the_start_of_its_block_to_the_end(clien
         assert watch.revision == before.revision
         client.txn(then=[txn.Put("p/a", "1"), txn.Put("p/b", "1")])
         assert [next(watch).key, next(watch).key] == [b"p/a", b"p/b"]
+
     client.put("p/late", "1")
     assert next(watch, None) is None
 
 
 def test_mirror_calls_each_callback_once_for_each_change(client):
-    first, second = [], []
+    first = []
+    second = []
     with client.mirror("p/", decode=int) as mirror:
         mirror.on_change(first.append)
         mirror.on_change(second.append)
         for invalid in (None, asyncio.sleep):
             with pytest.raises(TypeError, match="plain function"):
                 mirror.on_change(invalid)
+
         for value in ("1", "x"):
             written = client.put("p/a", value)
             mirror.wait_until_current()
@@ -45,6 +48,7 @@ def test_lease_is_lost_when_its_client_is_closed(client):
     lease.begin()
     lease.check()
     assert 0 < lease.remaining_s <= 3600
+
     client.close()
     assert (lease.remaining_s, lease.wait_lost()) == (0, True)
     with pytest.raises(LeaseLost, match="its client was closed"):
@@ -56,15 +60,18 @@ def test_closing_the_thread_ends_its_tasks_and_generators_and_closes_its_loop():
         while True:
             yield
 
-    thread, generator = LoopThread(), endless()
+    thread = LoopThread()
+    generator = endless()
     next(thread.iterate(generator, endless=True))
     task = thread.call(lambda: asyncio.create_task(asyncio.Event().wait()))
+
     thread.close(asyncio.sleep(0))
     assert (task.cancelled(), generator.ag_frame, task.get_loop().is_closed()) == (True, None, True)
 
 
 def test_second_close_discards_its_coroutine():
-    thread, last = LoopThread(), asyncio.sleep(0)
+    thread = LoopThread()
+    last = asyncio.sleep(0)
     thread.close(asyncio.sleep(0))
     thread.close(last)
     assert last.cr_frame is None  # or Python warns that it was never awaited

@@ -43,11 +43,13 @@ def closed_endpoint() -> str:
 async def test_unusual_keys_arrive_unchanged(client: AsyncClient, store: MemoryStore, key: bytes) -> None:
     await client.put(key, b"here")
     assert list(store.records) == [key]
+
     record = await client.get(key)
     assert record is not None
     assert record.value == b"here"
     page = await client.range(prefix=key)
     assert [found for found, _ in page.records] == [key]
+
     assert (await client.delete(key)).revision == 2
     assert await client.get(key) is None
 
@@ -63,7 +65,8 @@ async def test_every_byte_of_a_value_survives(client: AsyncClient) -> None:
 
 
 async def test_largest_value_and_longest_key_are_accepted(client: AsyncClient) -> None:
-    key, value = b"\xff" * 4_096, b"\x00" * (1 << 20)
+    key = b"\xff" * 4_096
+    value = b"\x00" * (1 << 20)
     await client.put(key, value)
     assert await client.get_value(key) == value
     assert (await client.range(prefix=key)).count == 1
@@ -75,12 +78,14 @@ async def test_ttl_gives_the_key_its_own_lease(endpoint: str, store: MemoryStore
             await client.put(b"alone", b"v", ttl=1.5, if_absent=not batching)
             results = await client.batch([Put(b"together", b"v", ttl=30), Put(b"for good", b"v")])
             assert [type(each) for each in results] == [WriteResult, WriteResult]
+
             leases = await client.leases()
             assert [store.machine.leases.ttl_ms(lease) for lease in leases] == [1_500, 30_000]
             record = await client.get(b"alone")
             assert record is not None
             assert record.lease == leases[0]
             assert (await client.lease_status(leases[1])).keys == [b"together"]
+
             with pytest.raises(BadRequest, match="between 1 second and 366 days"):
                 await client.put(b"alone", b"v", ttl=0.5)
             with pytest.raises(BadRequest, match="not both"):
@@ -181,10 +186,12 @@ async def test_write_to_a_silent_node_times_out_with_unknown_outcome(endpoint: s
             await client.put(b"k", b"v")
     assert caught.value.outcome == "unknown"
     assert store.calls == []
+
     async with raw_server(never_respond) as paused, AsyncClient([paused], timeout_s=0.3) as client:
         with pytest.raises(DeadlineExceeded) as caught:
             await client.put(b"k", b"v", idempotency_key="mine")
         assert caught.value.outcome == "unknown"
+
         # No session was opened, so the write itself was never sent.
         with pytest.raises(Unavailable) as refused:
             await client.put(b"k", b"v")
@@ -225,6 +232,7 @@ async def test_increments_over_a_flaky_link_are_applied_once(endpoint: str, stor
         keys = [b"counter/%d" % number for number in range(8)]
         await asyncio.gather(*(count(client, key) for key in keys))
         assert client.retries > 50
+
     found = {key: (record.value, record.version) for key, record in store.records.items()}
     assert found == dict.fromkeys(keys, (b"%d" % increments, increments + 1))
     assert store.revision == len(keys) * (increments + 1)
@@ -236,9 +244,11 @@ async def test_level_one_writes_over_a_flaky_link_are_applied_once(endpoint: str
         results = [await client.put(b"k%d" % number, b"v", level="one") for number in range(100)]
         assert {(result.outcome, result.revision) for result in results} == {("pending", None)}
         assert client.retries > 10
+
         assert (await client.wait_receipt(results[0].receipt or "", timeout_s=0.1)).state == "pending"
         waiting = asyncio.create_task(client.wait_receipt(results[99].receipt or "", timeout_s=20))
         store.commit_pending()
+
         receipts = [await client.receipt(result.receipt or "") for result in results]
         assert [(receipt.state, receipt.revision) for receipt in receipts] == [
             ("committed", number) for number in range(1, 101)
@@ -253,6 +263,7 @@ async def test_a_pending_write_is_read_at_level_one_without_a_revision(client: A
     assert record is not None
     assert (record.value, record.mod_revision, written.revision) == (b"v", 0, None)
     assert await client.get(b"k") is None
+
     store.commit_pending()
     record = await client.get(b"k", level="all")
     assert record is not None
@@ -262,9 +273,11 @@ async def test_a_pending_write_is_read_at_level_one_without_a_revision(client: A
 async def test_session_expiry_of_an_idle_client_is_transparent(client: AsyncClient, store: MemoryStore) -> None:
     first = await client.put(b"k", b"1")
     store.advance_log_time(600_001)
+
     second = await client.put(b"k", b"2", if_revision=first.revision)
     assert second.version == 2
     assert [call[0] for call in store.calls] == ["open_session", "put", "put", "open_session", "put"]
+
     await client.close()
     assert store.machine.sessions_open == 0
 
@@ -287,6 +300,7 @@ async def test_connections_beyond_the_server_limit_are_refused_and_retried(
         with pytest.raises(Overloaded) as caught:
             await second.put(b"k", bytes(1 << 20))
         assert caught.value.outcome == "not_applied"
+
         writing = asyncio.create_task(second.put(b"k", bytes(1 << 20), timeout_s=20))
         await first.close()
         await writing
@@ -307,6 +321,7 @@ async def test_cancellation_coinciding_with_the_timeout_is_not_lost() -> None:
         started = loop.time()
         writing = asyncio.create_task(client.put(b"k", b"v"))
         await arrived.wait()
+
         loop.call_at(started + 0.25, writing.cancel)
         loop.advance(0.3)
         with pytest.raises(asyncio.CancelledError):

@@ -67,8 +67,10 @@ def test_client_has_every_async_client_method_with_the_same_types() -> None:
     assert {name: signature_of(getattr(Client, name)) for name in methods} == {
         name: signature_of(method) for name, method in methods.items()
     }
+
     properties = {name for name, each in public_members(AsyncClient).items() if isinstance(each, property)}
     assert properties == {name for name, each in public_members(Client).items() if isinstance(each, property)}
+
     known = set(inspect.signature(AsyncClient.__init__).parameters)
     assert known - set(inspect.signature(Client.__init__).parameters) == {"pacing"}
 
@@ -84,13 +86,18 @@ def test_methods_are_documented_and_synchronous() -> None:
 
 
 def test_watch_lease_lock_and_election_match_their_async_versions() -> None:
-    for one, other in ((AsyncWatch, Watch), (AsyncLease, Lease), (AsyncLock, Lock), (AsyncElection, Election)):
-        methods = {name: method for name, method in public_members(one).items() if callable(method)}
-        assert {name: signature_of(getattr(other, name)) for name in methods} == {
+    for async_type, blocking_type in (
+        (AsyncWatch, Watch),
+        (AsyncLease, Lease),
+        (AsyncLock, Lock),
+        (AsyncElection, Election),
+    ):
+        methods = {name: method for name, method in public_members(async_type).items() if callable(method)}
+        assert {name: signature_of(getattr(blocking_type, name)) for name in methods} == {
             name: signature_of(method) for name, method in methods.items()
         }
-        properties = {name for name, each in public_members(one).items() if isinstance(each, property)}
-        assert properties <= public_members(other).keys()
+        properties = {name for name, each in public_members(async_type).items() if isinstance(each, property)}
+        assert properties <= public_members(blocking_type).keys()
 
 
 def test_reads_writes_and_errors_match_the_async_client(http_server: ThreadedHttpServer) -> None:
@@ -99,13 +106,16 @@ def test_reads_writes_and_errors_match_the_async_client(http_server: ThreadedHtt
         with pytest.raises(PreconditionFailed) as raised:
             client.put(b"k", b"2", if_absent=True)
         assert raised.value.outcome == "not_applied"
+
         record = client.get(b"k")
         assert record is not None
         assert (record.value, record.mod_revision) == (b"1", first.revision)
         assert client.get_value(b"absent") is None
+
         assert client.delete(b"k").revision == 2
         with pytest.raises(NotFound):
             client.delete(b"k")
+
         assert client.cluster().leader == "n1"
         pending = client.put(b"one", b"v", level="one")
         assert client.wait_receipt(pending.receipt or "", timeout_s=0.05).state == "pending"
@@ -120,6 +130,7 @@ def test_iteration_does_not_cross_threads_for_each_item(kv_store, method: str) -
             client.publish("stream", {"a": "b"})
         options = {"follow": {"stream": "stream", "after": "0"}, "watch": {"prefix": "k", "start": 1}}
         items = getattr(client, method)(**options.get(method, {"prefix": "k"}))
+
         with patch.object(client._thread, "run", wraps=client._thread.run) as crossings:
             assert len({repr(next(items)) for _ in range(20)}) == 20
         assert crossings.call_count == 1
@@ -132,6 +143,7 @@ def test_ranges_are_paginated(http_server: ThreadedHttpServer) -> None:
             client.put(key, b"v")
         assert [key for key, _ in client.scan(prefix=b"k")] == keys[:25]
         assert [len(page.records) for page in client.pages(prefix=b"k", limit=7)] == [7]
+
         left_early = client.scan(prefix=b"k")
         assert next(left_early)[0] == keys[0]
     with pytest.raises(RuntimeError, match="closed"):
@@ -191,10 +203,12 @@ def test_close_ends_calls_waiting_in_other_threads(silent_endpoint: str) -> None
         waiting = [pool.submit(client.put, b"k", b"v"), pool.submit(client.get, b"k")]
         while len(client._thread._open) < 2:
             time.sleep(0.01)
+
         client.close()
         for each in waiting:
             with pytest.raises(ConnectionLost):
                 each.result(10)
+
     client.close()
     with pytest.raises(RuntimeError, match="closed"):
         client.get(b"k")

@@ -49,21 +49,42 @@ PROFILE_ENV = {"KV_CONFIG": "bundle/kv.toml"}
 @pytest.mark.parametrize(
     ("variables", "expected"),
     [
-        ({}, {"endpoints": ("http://127.0.0.1:8480",)}),
-        ({"KV_CACERT": "ca.pem"}, {"endpoints": ("https://127.0.0.1:8480",), "tls": Tls("ca.pem")}),
-        ({"KV_TOKEN": "t\n", "KV_TIMEOUT": "2"}, {"token": "t", "timeout_s": 2}),
-        ({"KV_TOKEN": "t", "KV_TOKEN_FILE": "secret"}, {"token": "of-file"}),
-        ({"KV_TOKEN": "t", "KV_USER": "bo", "KV_PASSWORD": "p"}, {"user": "bo", "password": "p"}),
-        ({"KV_USER": "bo", "KV_PASSWORD": "p", "KV_PASSWORD_FILE": "secret"}, {"user": "bo", "password": "of-file"}),
-        (PROFILE_ENV, {"endpoints": ("https://p:1",), "user": "ada", "password": "of-profile", "timeout_s": 7}),
-        (PROFILE_ENV | {"KV_PASSWORD": "p"}, {"user": "ada", "password": "p"}),
-        (PROFILE_ENV | {"KV_USER": "ada"}, {"user": "ada", "password": "of-profile"}),
-        (PROFILE_ENV | {"KV_TOKEN": "t"}, {"token": "t"}),
-        (
+        pytest.param({}, {"endpoints": ("http://127.0.0.1:8480",)}, id="defaults"),
+        pytest.param(
+            {"KV_CACERT": "ca.pem"}, {"endpoints": ("https://127.0.0.1:8480",), "tls": Tls("ca.pem")}, id="CA"
+        ),
+        pytest.param({"KV_TOKEN": "t\n", "KV_TIMEOUT": "2"}, {"token": "t", "timeout_s": 2}, id="token and timeout"),
+        pytest.param({"KV_TOKEN": "t", "KV_TOKEN_FILE": "secret"}, {"token": "of-file"}, id="token file over token"),
+        pytest.param(
+            {"KV_TOKEN": "t", "KV_USER": "bo", "KV_PASSWORD": "p"},
+            {"user": "bo", "password": "p"},
+            id="user over token",
+        ),
+        pytest.param(
+            {"KV_USER": "bo", "KV_PASSWORD": "p", "KV_PASSWORD_FILE": "secret"},
+            {"user": "bo", "password": "of-file"},
+            id="password file over password",
+        ),
+        pytest.param(
+            PROFILE_ENV,
+            {"endpoints": ("https://p:1",), "user": "ada", "password": "of-profile", "timeout_s": 7},
+            id="profile",
+        ),
+        pytest.param(PROFILE_ENV | {"KV_PASSWORD": "p"}, {"user": "ada", "password": "p"}, id="password over profile"),
+        pytest.param(
+            PROFILE_ENV | {"KV_USER": "ada"}, {"user": "ada", "password": "of-profile"}, id="user of the profile"
+        ),
+        pytest.param(PROFILE_ENV | {"KV_TOKEN": "t"}, {"token": "t"}, id="token over profile"),
+        pytest.param(
             PROFILE_ENV | {"KV_URL": f"kvs://bo:{QUOTED_SECRET}@a,[::1]:2?timeout=3"},
             {"endpoints": ("https://a:8480", "https://[::1]:2"), "user": "bo", "password": SECRET, "timeout_s": 3},
+            id="URL over profile",
         ),
-        ({"KV_URL": "kv://a/?token=t", "KV_ENDPOINTS": "b"}, {"endpoints": ("http://b:8480",), "token": "t"}),
+        pytest.param(
+            {"KV_URL": "kv://a/?token=t", "KV_ENDPOINTS": "b"},
+            {"endpoints": ("http://b:8480",), "token": "t"},
+            id="endpoints over URL",
+        ),
     ],
 )
 def test_from_env_gives_the_same_settings_as_the_kv_command(
@@ -71,9 +92,11 @@ def test_from_env_gives_the_same_settings_as_the_kv_command(
 ) -> None:
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
+
     found = {"timeout_s": 5.0} | config.arguments(config.environment(), {})
     assert found == settings_of_kv()
-    assert {name: found.get(name) for name in {*expected, "user", "token"}} == {"user": None, "token": None} | expected
+    expected = {"user": None, "token": None} | expected
+    assert {name: found.get(name) for name in expected} == expected
 
 
 def test_password_of_another_user_is_never_sent(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,8 +110,10 @@ def test_password_of_another_user_is_never_sent(monkeypatch: pytest.MonkeyPatch)
 
 def test_relative_paths_start_at_the_profile_or_else_the_working_directory(working_directory: Path) -> None:
     assert config.profile("bundle/kv.toml")["cacert"].text == str(working_directory / "bundle/ca.pem")
+
     (working_directory / "ca.pem").touch()
     assert config.profile("bundle/kv.toml")["cacert"].text == "ca.pem"
+
     (working_directory / "bundle/ca.pem").touch()
     assert config.profile("bundle/kv.toml")["cacert"].text == str(working_directory / "bundle/ca.pem")
 
@@ -125,6 +150,7 @@ def auth_store() -> Iterator[InProcessStore]:
 def test_url_and_profile_carry_endpoints_and_credentials(auth_store: InProcessStore, working_directory: Path) -> None:
     with Client.from_url(auth_store.endpoint.replace("http://", f"kv://root:{QUOTED_SECRET}@"), timeout_s=60) as client:
         token, _ = client.get_token("root", SECRET)
+
     (working_directory / "own.toml").write_text(
         f'[client]\nendpoints = ["{auth_store.endpoint}"]\ntoken = "{token}"\ntimeout = 60\n'
     )
@@ -137,10 +163,13 @@ def test_explicit_endpoints_or_a_certificate_keep_the_identity(
 ) -> None:
     for name, value in {"KV_ENDPOINTS": auth_store.endpoint, "KV_USER": "root", "KV_PASSWORD": SECRET}.items():
         monkeypatch.setenv(name, value)
+
     with Client(timeout_s=60) as client:
         assert client.auth_status()["user"] == "root"
+
     with Client(auth_store.endpoint, timeout_s=60) as client, pytest.raises(Unauthenticated, match=r"from_env\(\)"):
         client.get("k")
+
     monkeypatch.setattr("kvstore.client._http.pool.ClientContext", lambda _tls: None)  # the files do not exist
     with Client(tls=Tls(cert="me.pem", key="me-key.pem"), timeout_s=60) as client, pytest.raises(Unauthenticated):
         client.get("k")

@@ -49,6 +49,7 @@ async def test_long_polls_leave_connections_for_short_requests(
         await client.add_group("jobs", "workers")
         polls = [asyncio.create_task(client.consume("jobs", "workers", f"w{n}", wait_s=300)) for n in range(3)]
         await eventually(lambda: sum(request.waits_s > 0 for request in transport.requests) == 3)
+
         assert await client.get("k") is None
         for poll in polls:
             poll.cancel()
@@ -57,18 +58,22 @@ async def test_long_polls_leave_connections_for_short_requests(
 async def test_keepalives_bypass_a_full_pool_and_share_requests(kv_store: InProcessStore) -> None:
     transport = RecordingTransport()
     async with kv_store.async_client(timeout_s=PATIENCE_S, transport=transport) as client:
-        ids = [await client.grant(600) for _ in range(5)]
+        ids = [await client.grant(ttl_seconds=600) for _ in range(5)]
         await client.revoke(ids[2])
-        free, transport._free = transport._free, asyncio.Semaphore(0)
+        free = transport._free
+        transport._free = asyncio.Semaphore(0)  # as if every connection were in use
         transport.requests.clear()
+
         gone = await asyncio.gather(*(client._leases.is_gone(client, each, PATIENCE_S) for each in ids))
         assert (gone, len(transport.requests)) == ([False, False, True, False, False], 1)
+
         transport._free = free
 
 
 @pytest.mark.parametrize("tasks", [120, pytest.param(3_000, marks=pytest.mark.long)])
 async def test_waiters_are_served_in_turn_at_constant_cost(kv_store: InProcessStore, tasks: int) -> None:
-    transport, tokens = RecordingTransport(), []
+    transport = RecordingTransport()
+    tokens = []
     async with kv_store.async_client(timeout_s=PATIENCE_S, transport=transport) as client:
 
         async def take_turn() -> None:
@@ -78,6 +83,7 @@ async def test_waiters_are_served_in_turn_at_constant_cost(kv_store: InProcessSt
                 assert tokens[-1] == lock.token
 
         await asyncio.gather(*(take_turn() for _ in range(tasks)))
+
     assert tokens == sorted(set(tokens))
     assert len(tokens) == tasks
     assert transport.received_bytes / tasks < 6_000  # one read of the queue of 120 takes 24,000
@@ -94,6 +100,7 @@ async def test_waiters_are_ordered_by_arrival_not_by_key(client: AsyncClient, se
         positions.append(Place(client, b"l", key, (await client.put(key, "")).revision, PATIENCE_S))
     for position in positions:
         await position.locate()
+
     for first, position in enumerate(positions):
         await position.wait_until_first(LocalContenders(), None)
         for later in positions[first + 1 :]:
@@ -115,7 +122,11 @@ async def test_anyio_cancellation_releases_holder_waiter_and_lease(
     kv_store: InProcessStore, client: AsyncClient
 ) -> None:
     with anyio.CancelScope() as scope:
-        async with kv_store.async_client(timeout_s=PATIENCE_S) as own, own.lease(600), own.lock("l", 600) as held:
+        async with (
+            kv_store.async_client(timeout_s=PATIENCE_S) as own,
+            own.lease(ttl_seconds=600),
+            own.lock("l", ttl_seconds=600) as held,
+        ):
 
             async def cancel_when_queued() -> None:
                 async with client.watch(prefix="l/", start=held.token + 1) as watch:
@@ -123,7 +134,8 @@ async def test_anyio_cancellation_releases_holder_waiter_and_lease(
                 scope.cancel()
 
             cancelling = asyncio.create_task(cancel_when_queued())
-            await own.lock("l", 600).acquire()
+            await own.lock("l", ttl_seconds=600).acquire()
+
     await cancelling
     assert scope.cancelled_caught
     await own._closings.wait(PATIENCE_S)
@@ -134,7 +146,8 @@ async def test_anyio_cancellation_releases_holder_waiter_and_lease(
 def test_interrupted_blocking_caller_leaves_no_lock(
     kv_store: InProcessStore, monkeypatch: pytest.MonkeyPatch, moment: str
 ) -> None:
-    client, wait = kv_store.client(timeout_s=PATIENCE_S), Latch.wait
+    client = kv_store.client(timeout_s=PATIENCE_S)
+    wait = Latch.wait
     resume_loop = threading.Event()
 
     def interrupt(latch: Latch, timeout_s: float) -> None:
@@ -144,7 +157,7 @@ def test_interrupted_blocking_caller_leaves_no_lock(
         raise KeyboardInterrupt
 
     def use_lock() -> None:
-        lock = client.lock("l", 600)
+        lock = client.lock("l", ttl_seconds=600)
         if moment == "after the acquisition":
             monkeypatch.setattr(Latch, "wait", interrupt)
         with lock:
@@ -168,11 +181,16 @@ def test_release_without_delete_permission_names_the_permission(
     root.grant_role("app", "apps")
     root.enable_auth("long enough")
     app = kv_store.client(user="app", password="long enough", timeout_s=PATIENCE_S)
-    with pytest.raises(Forbidden, match="'app/a' was not deleted.* 600 s.*'delete'"), app.lock("app/a", 600):
+
+    with (
+        pytest.raises(Forbidden, match="'app/a' was not deleted.* 600 s.*'delete'"),
+        app.lock("app/a", ttl_seconds=600),
+    ):
         pass
-    with pytest.raises(KeyError), app.lock("app/b", 600):
+    with pytest.raises(KeyError), app.lock("app/b", ttl_seconds=600):
         raise KeyError  # is not hidden
-    with app.lease(600) as lease:
+
+    with app.lease(ttl_seconds=600) as lease:
         app.put("app/c", "", lease=lease)
     assert ["'delete'" in record.message for record in caplog.records] == [True, True]
 
@@ -214,10 +232,12 @@ async def test_slow_node_that_answers_probes_keeps_its_request(monkeypatch: pyte
                 writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
         writer.close()
 
-    transport, request = HttpTransport(), Request("GET", "/slow", "", {}, None, write=False, movable=True)
+    transport = HttpTransport()
+    request = Request("GET", "/slow", "", {}, None, write=False, movable=True)
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         endpoint = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         assert (await transport.send(endpoint, request, total_s=PATIENCE_S, idle_s=PATIENCE_S)).status == 200
+
         frozen = True
         with pytest.raises(TimedOut, match="probe"):
             await transport.send(endpoint, request, total_s=PATIENCE_S, idle_s=PATIENCE_S)
@@ -226,7 +246,7 @@ async def test_slow_node_that_answers_probes_keeps_its_request(monkeypatch: pyte
 
 def test_refused_second_entry_leaves_a_blocking_lease_held(kv_store: InProcessStore) -> None:
     client = kv_store.client(timeout_s=PATIENCE_S)
-    with client.lease(600) as lease:
+    with client.lease(ttl_seconds=600) as lease:
         with pytest.raises(RuntimeError), lease:
             pass
         assert client.leases() == [lease.id]

@@ -33,15 +33,19 @@ def event_numbers(events: list[Event]) -> list[str]:
 
 async def test_events_are_read_in_order_from_a_position_or_time(client: AsyncClient) -> None:
     ids = [await client.publish("orders/eu", {"n": str(number), "raw": b"\xff"}) for number in range(4)]
+
     found = await client.events("orders/eu")
     assert [event.id for event in found] == ids
     assert found[0].fields == {"n": b"0", "raw": b"\xff"}
     assert event_numbers(await client.events("orders/eu", after=ids[1], limit=1)) == ["2"]
     assert event_numbers(await client.events("orders/eu", after=ids[3], reverse=True)) == ["2", "1", "0"]
-    first = datetime.fromtimestamp(int(ids[0].split("-")[0]) / 1_000 - 1, UTC)
-    assert len(await client.events("orders/eu", after=first)) == 4
+
+    first_event_ms = int(ids[0].split("-")[0])
+    before_first = datetime.fromtimestamp(first_event_ms / 1_000 - 1, UTC)
+    assert len(await client.events("orders/eu", after=before_first)) == 4
     assert await client.events("nothing", wait_s=0.01) == []
     assert [each["stream"] for each in await client.streams("orders/")] == ["orders/eu"]
+
     with pytest.raises(EventIdLow):
         await client.publish("orders/eu", {"n": "5"}, event_id="1-1")
 
@@ -62,19 +66,24 @@ async def test_group_delivers_each_event_once_and_redelivers_unacknowledged_ones
     await client.add_group("s", "g", after="0")
     with pytest.raises(GroupExists):
         await client.add_group("s", "g")
+
     for number in range(3):
         await client.publish("s", {"n": str(number)})
     (first,) = await client.consume("s", "g", "a", limit=1)
     assert event_numbers(await client.consume("s", "g", "b")) == ["1", "2"]
     assert await client.consume("s", "g", "b", wait_s=0.01) == []
+
     assert await client.acknowledge("s", "g", [first]) == 1
     again = await client.consume("s", "g", "c", ids=[first.id])
     assert (event_numbers(again), again[0].deliveries) == (["0"], 2)
+
     info = await client.stream("s")
     (group,) = info["groups"]
     assert (info["events"], group["pending"], group["lag"], group["missed"]) == (3, 3, 0, 0)
+
     await client.move_group("s", "g", after="0")
     assert event_numbers(await client.consume("s", "g", "d")) == ["0", "1", "2"]
+
     assert await client.delete_group("s", "g")
     assert not await client.delete_group("s", "g")
 
@@ -85,6 +94,7 @@ async def test_full_stream_refuses_events_with_a_reason(client: AsyncClient) -> 
     await client.publish("s", {"n": "0"})
     with pytest.raises(StreamFull):
         await client.publish("s", {"n": "1"}, timeout_s=0.2)
+
     assert await client.delete_stream("s") == 1
     with pytest.raises(StreamNotFound):
         await client.stream("s")
@@ -95,11 +105,13 @@ async def test_event_is_processed_exactly_once_in_a_transaction(client: AsyncCli
     await client.txn(then=[txn.Put("order", "new"), txn.Append("s", {"n": "1", "raw": b"\xff"})])
     (event,) = await client.consume("s", "g", "a")
     assert await client.get_value("order") == b"new"
-    done = [txn.Put("order", "done"), txn.Acknowledge("s", "g", [event.id]), txn.Append("s", {"n": "2"})]
-    result = await client.txn(then=done)
+
+    steps = [txn.Put("order", "done"), txn.Acknowledge("s", "g", [event.id]), txn.Append("s", {"n": "2"})]
+    result = await client.txn(then=steps)
     assert [type(each).__name__ for each in result.results] == ["PutDone", "AcknowledgeDone", "AppendDone"]
+
     with pytest.raises(EventNotPending):
-        await client.txn(then=done)
+        await client.txn(then=steps)
     assert event_numbers(await client.events("s")) == ["1", "2"]
 
 

@@ -57,6 +57,7 @@ async def call(client, name):
     method = getattr(client, name)
     required = [each.name for each in inspect.signature(method).parameters.values() if each.default is each.empty]
     result = method(**{each: VALUES.get(each, "a") for each in required}, **OPTIONS.get(name, {}))
+
     if name == "batch":
         raise (await result)[0]
     if inspect.isawaitable(result):

@@ -27,11 +27,13 @@ async def test_text_and_json_round_trip_and_absent_key_gives_default(kv: AsyncCl
     await kv.put_json("j", {"grüße": [1, None]})
     await kv.put("empty", "")
     await kv.put("binary", b"\xff")
+
     assert await kv.get_json("j") == {"grüße": [1, None]}
     assert await kv.get_text("j") == '{"grüße": [1, null]}'
     assert (await kv.get_text("empty", "default"), await kv.get_value("empty", b"default")) == ("", b"")
     for read in (kv.get_value, kv.get_text, kv.get_json):
         assert (await read("absent"), await read("absent", default=5)) == (None, 5)
+
     with pytest.raises(ValueError, match=r"'binary' is not UTF-8 text. Read it with get_value\(\)"):
         await kv.get_text("binary")
     with pytest.raises(ValueError, match="'empty' is not JSON"):
@@ -51,8 +53,10 @@ async def test_a_failed_condition_names_the_key(node: HttpFixture, batching: boo
                 await call
             assert str(raised.value) == f"'greeting' {detail}. Nothing was changed."
             assert raised.value.detail == f"'greeting' {detail}"
+
         with pytest.raises(PreconditionFailed, match=r"^'other' does not exist"):
             await kv.put("other", "x", if_exists=True)
+
         exists, absent = await kv.batch([Put("greeting", "x", if_absent=True), Delete("a\nb")])
         assert "'greeting' already exists" in str(exists)
         assert isinstance(absent, NotFound)
@@ -66,9 +70,11 @@ async def test_errors_of_streams_name_stream_and_group(kv: AsyncClient) -> None:
     assert str(raised.value) == "Stream 'jobs' has no group 'mailers'. Create it with add_group()."
     with pytest.raises(StreamNotFound, match="Stream 'other' does not exist"):
         await kv.stream("other")
+
     await kv.add_group("jobs", "mailers", start="0")
     (event,) = await kv.consume("jobs", "mailers", "me")
     assert await kv.acknowledge("jobs", "mailers", event) == 1
+
     with pytest.raises(GroupExists, match="Stream 'jobs' already has a group 'mailers'. Pass exist_ok=True"):
         await kv.add_group("jobs", "mailers")
     await kv.add_group("jobs", "mailers", start="0", exist_ok=True)
@@ -102,9 +108,9 @@ async def test_each_increment_counts_once_under_contention_and_lost_responses(
 ) -> None:
     async def count() -> list[int]:
         async with connect(node, transport=LossyTransport()) as kv:
-            values = [
-                value for _ in range(2) for value in await asyncio.gather(*(kv.increment("n", ttl=ttl) for _ in "ab"))
-            ]
+            values = []
+            for _ in range(2):
+                values += await asyncio.gather(kv.increment("n", ttl=ttl), kv.increment("n", ttl=ttl))
             assert kv.retries
             return values
 
@@ -125,6 +131,7 @@ async def test_counter_keeps_the_ttl_of_its_first_increment(kv: AsyncClient) -> 
     assert await kv.increment("n", ttl=90) == 2
     assert await kv.leases() == [lease]
     assert (await kv.lease_status(lease)).ttl == 60
+
     await kv.revoke(lease)
     assert await kv.increment("n", ttl=60) == 1
 
@@ -133,13 +140,16 @@ async def test_invalid_increment_changes_nothing(kv: AsyncClient, node: HttpFixt
     await kv.put("text", "blue")
     with pytest.raises(ValueError, match="The value of 'text' is not an integer. Nothing was changed."):
         await kv.increment("text")
+
     await kv.put("big", str(2**63 - 2))
     results = await asyncio.gather(kv.increment("big", 2), kv.increment("big"), return_exceptions=True)
     assert (type(results[0]), results[1]) == (OverflowError, 2**63 - 1)
+
     node.store.fail = NoQuorum("no majority", read=True)
     with pytest.raises(NoQuorum) as raised:
         await kv.increment("n")
     assert raised.value.outcome == "not_applied"
+
     node.store.fail = None
     assert await kv.increment("n") == 1
 
@@ -160,18 +170,21 @@ async def test_run_once_lock_repeats_its_work_until_it_succeeds(kv: AsyncClient)
     runs = []
 
     async def run(label, *, fails=False) -> None:
-        async with kv.lock("nightly", 600, once=label):
+        async with kv.lock("nightly", ttl_seconds=600, once=label):
             runs.append(label)
             if fails:
                 raise OSError
 
     with pytest.raises(OSError, match=r"^$"):
         await run("2026-12-24", fails=True)
+
     results = await asyncio.gather(*(run("2026-12-24") for _ in range(3)), return_exceptions=True)
     assert sorted(type(result).__name__ for result in results) == ["AlreadyDone", "AlreadyDone", "NoneType"]
+
     await run("2026-12-25")
     with pytest.raises(AlreadyDone, match="To repeat it, delete 'nightly.done/2026-12-24'"):
         await run(date(2026, 12, 24))
+
     assert runs == ["2026-12-24", "2026-12-24", "2026-12-25"]
     assert await kv.leases() == []
 
@@ -190,11 +203,12 @@ async def test_closing_the_client_ends_iteration_in_other_tasks(node: HttpFixtur
     kv = connect(node)
     await kv.put("k", "v")
     await kv.publish("s", {"n": "1"})
-    loops = [kv.watch("k", start=1), kv.follow("s", after="0"), kv.elect("e").observe()]
-    for loop in loops:
-        await anext(loop)
-    waiting = asyncio.gather(*(anext(loop, "ended") for loop in loops))
+    iterators = [kv.watch("k", start=1), kv.follow("s", after="0"), kv.elect("e").observe()]
+    for iterator in iterators:
+        await anext(iterator)
+    waiting = asyncio.gather(*(anext(iterator, "ended") for iterator in iterators))
     await kv.get("k")
+
     await kv.close()
     assert await asyncio.wait_for(waiting, 60) == ["ended"] * 3
 
@@ -204,6 +218,7 @@ async def test_closing_fails_an_increment_in_progress(node: HttpFixture) -> None
     node.store.gate = asyncio.Event()
     waiting = asyncio.ensure_future(kv.increment("n"))
     await node.store.entered.wait()
+
     await kv.close()
     with pytest.raises(ConnectionLost):
         await waiting
@@ -214,9 +229,10 @@ def test_closing_the_client_ends_iteration_in_other_threads(http_server: Threade
     with ThreadPoolExecutor(3) as pool, Client(http_server.endpoint, timeout_s=60) as kv:
         kv.put("k", "v")
         kv.publish("s", {"n": "1"})
-        loops = [kv.watch("k", start=1), kv.follow("s", after="0"), kv.elect("e").observe()]
-        for loop in loops:
-            next(loop)
-        waiting = [pool.submit(list, loop) for loop in loops]
+        iterators = [kv.watch("k", start=1), kv.follow("s", after="0"), kv.elect("e").observe()]
+        for iterator in iterators:
+            next(iterator)
+        waiting = [pool.submit(list, iterator) for iterator in iterators]
         kv.get("k")
+
     assert [each.result(60) for each in waiting] == [[], [], []]

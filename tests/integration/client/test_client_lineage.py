@@ -17,7 +17,8 @@ GET = Request("GET", "/v1/kv/k", "", {}, None, write=False)
 
 @pytest.mark.parametrize("livez", [RESTORED, NOT_ROUTED], ids=["livez", "no livez"])
 async def test_streams_and_responses_of_the_predecessor_are_rejected(livez):
-    heads, writers = [OLD_STREAM, RESTORED, livez, RESTORED, livez, OLD], []
+    heads = [OLD_STREAM, RESTORED, livez, RESTORED, livez, OLD]
+    writers = []
 
     async def respond(reader, writer):
         writers.append(writer)

@@ -23,14 +23,17 @@ async def test_mirror_has_all_keys_and_applies_revisions_atomically(kv: AsyncCli
     await kv.batch([Put(f"config/{name}", "old") for name in "abc"] + [Put("config", "outside")])
     async with kv.mirror("config/") as settings:
         assert settings == dict.fromkeys("abc", "old")
+
         seen = asyncio.Queue()
         settings.on_change(lambda names: seen.put_nowait((names, dict(settings))))
         done = await kv.txn(then=[txn.Put("config/a", "new"), txn.Delete("config/b"), txn.Put("config/d", "new")])
         assert await asyncio.wait_for(seen.get(), 60) == ({"a", "b", "d"}, {"a": "new", "c": "old", "d": "new"})
         assert settings.revision == done.revision
+
         assert (settings.get("b", "default"), "b" in settings, len(settings)) == ("default", False, 3)
         with pytest.raises(TypeError):
             settings["a"] = "written"
+
     await kv.put("config/a", "later")
     assert settings["a"] == "new"
 
@@ -72,8 +75,10 @@ async def test_late_watch_neither_misses_changes_nor_regresses(node: HttpFixture
         else:
             await mirror.wait_until_current()
             assert mirror == {"a": "2"}
+
         transport.released.set()
         assert await asyncio.wait_for(seen.get(), 60) == {"a": "2"}
+
         await kv.put("c/a", "3")
         assert await asyncio.wait_for(seen.get(), 60) == {"a": "3"}
 
@@ -83,12 +88,14 @@ async def test_broken_value_or_callback_is_logged_and_mirror_continues(kv: Async
     flags = await kv.mirror("f/", decode=json.loads)
     assert (dict(flags), flags.unreadable) == ({}, {"a"})
     assert "The value of 'f/a' cannot be decoded" in caplog.text
+
     changes = asyncio.Queue()
     flags.on_change(lambda names: 1 / 0)
     flags.on_change(changes.put_nowait)
     for value in ("[1]", "[2]"):
         await kv.put("f/a", value)
         await asyncio.wait_for(changes.get(), 60)
+
     assert (dict(flags), flags.unreadable) == ({"a": [2]}, set())
     assert "ZeroDivisionError" in caplog.text
 
@@ -98,7 +105,8 @@ def test_blocking_callbacks_may_use_the_client_without_stalling_the_mirror(http_
         settings = kv.mirror("config/")
         with pytest.raises(TypeError, match="For a coroutine function use AsyncClient"):
             settings.on_change(asyncio.sleep)
-        calls, proceed = queue.SimpleQueue(), threading.Event()
+        calls = queue.SimpleQueue()
+        proceed = threading.Event()
 
         @settings.on_change
         def reload(names: set[str]) -> None:
@@ -108,13 +116,16 @@ def test_blocking_callbacks_may_use_the_client_without_stalling_the_mirror(http_
 
         kv.put("config/a", "1")
         assert calls.get(timeout=60) == ({"a"}, "1")
+
         kv.put("config/b", "2")
         kv.put("config/c", "3")
         kv._thread.run(settings._wrapped.wait_until_current())
         assert settings == {"a": "1", "b": "2", "c": "3"}
+
         proceed.set()
         settings.wait_until_current()
         assert calls.get_nowait() == ({"b", "c"}, "1")
+
     assert settings["c"] == "3"
     settings.close()
 
@@ -142,6 +153,7 @@ async def test_mirror_reloads_a_rebuilt_store_at_any_revision(node, kv, writes, 
     if not founded_before_reconnection:
         await eventually(lambda: len(store.watches) == 1)
     store.machine._contents.settings[FOUNDED_MS] = 2
+
     for number in range(writes):
         store.apply(commands.put(b"c/new%d" % number, b"new"))
     await eventually(lambda: mirror == {f"new{number}": "new" for number in range(writes)})
@@ -154,6 +166,7 @@ async def test_progress_is_never_ahead_of_the_store(node, kv):
     async with kv.watch("a", start=100) as watch:
         waiting = asyncio.ensure_future(anext(watch))
         await connection.send(b"GET /v1/watch?key=a&from=100 HTTP/1.1\r\nHost: x\r\n\r\n")
+
         for _ in range(3):
             event = await connection.reader.readuntil(b"}")
             assert event.endswith(b'id: 99\nevent: progress\ndata: {"revision":%d}' % revision)

@@ -19,7 +19,8 @@ from tests.support.steady import PATIENCE_S
 
 def interrupt(call, handler, at_line=None):
     """Runs `handler` before each line that `call` executes, or before one of them. Returns the number of lines."""
-    lines, result = itertools.count(), Future()
+    lines = itertools.count()
+    result = Future()
 
     def trace(frame, event, argument):
         if event == "line" and at_line in (next(lines), None):
@@ -51,7 +52,8 @@ def test_handler_can_write_at_every_line_of_a_call(client):
 
 
 def test_handler_can_change_a_mirror_at_every_line_of_a_wait_for_its_callbacks(client):
-    mirror, changes = client.mirror("m/"), []
+    mirror = client.mirror("m/")
+    changes = []
     mirror.on_change(changes.append)
     interrupt(mirror.wait_until_current, partial(client.put, "m/k", "v"))
     assert {"k"} in changes
@@ -85,4 +87,5 @@ def test_leader_resigns_and_exits_on_sigterm(kv_store, client):
             signal.raise_signal(signal.SIGTERM)
     finally:
         signal.signal(signal.SIGTERM, former)
+
     assert kv_store.client(timeout_s=PATIENCE_S).elect("scheduler").leader() is None

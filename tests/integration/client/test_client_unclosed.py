@@ -72,6 +72,7 @@ def test_use_from_a_second_event_loop_gives_a_clear_error(http_server: ThreadedH
     )
     assert done.stderr.count("Traceback") == 1
     assert "aiohttp" not in done.stderr
+
     # Closing the client from another loop is allowed, and it can be used again afterwards.
     done = run_program(
         http_server,

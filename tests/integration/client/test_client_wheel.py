@@ -71,6 +71,7 @@ def test_wheels_share_no_file_and_require_no_project_package(tmp_path: Path) -> 
             files.append({name for name in archive.namelist() if ".dist-info/" not in name})
             metadata = archive.read(next(name for name in archive.namelist() if name.endswith("/METADATA")))
         assert b"Requires-Dist: kv" not in metadata
+
     full, client, kit = files
     assert (client & kit, client | kit) == (set(), full | {"kvstore.py"})
 
@@ -128,10 +129,12 @@ def test_pip_installs_and_removes_the_wheels_in_any_order(tmp_path: Path) -> Non
     run(tmp_path, *pip, "install", "--no-compile", ROOT / "testing-wheel", "pytest")
     for module in ("kvstore.testing", "kvcluster.pytest_plugin"):
         assert "needs kvstore-client" in run(tmp_path, python, "-c", f"import {module}", succeeds=False)
+
     run(tmp_path, *pip, "install", ROOT / "client-wheel")
     run(tmp_path, *pip, "uninstall", "--yes", "kvstore-client")
     run(tmp_path, *pip, "install", ROOT / "client-wheel")
     check_installation(tmp_path, with_kit=True)
+
     run(tmp_path, *pip, "uninstall", "--yes", "kvstore-testing")
     check_installation(tmp_path, with_kit=False)
 
@@ -154,7 +157,8 @@ def test_each_mixture_of_wheels_works_or_names_its_repair(tmp_path: Path) -> Non
     folders = (".", "./client-wheel", "./testing-wheel")
     wheels = {folder: build(ROOT / folder, tmp_path / f"dist-{number}") for number, folder in enumerate(folders)}
     run(tmp_path, sys.executable, "-m", "venv", "--without-pip", ".venv")
-    python, kv = tmp_path / ".venv/bin/python", (tmp_path / ".venv/bin/kv", "--version")
+    python = tmp_path / ".venv/bin/python"
+    kv = (tmp_path / ".venv/bin/kv", "--version")
     use_kit = (python, "-c", "from kvstore.testing import InProcessStore; InProcessStore().close()")
 
     def pip(text: str) -> None:
@@ -163,16 +167,9 @@ def test_each_mixture_of_wheels_works_or_names_its_repair(tmp_path: Path) -> Non
         assert commands, text
         for command in commands:
             words = [wheels.get(word, word) for word in command.split()]
-            run(
-                tmp_path,
-                sys.executable,
-                "-m",
-                "pip",
-                "--python",
-                python,
-                *words,
-                *["--no-compile"] * ("install" in words),
-            )
+            if "install" in words:
+                words.append("--no-compile")
+            run(tmp_path, sys.executable, "-m", "pip", "--python", python, *words)
 
     def repair_kv() -> None:
         message = run(tmp_path, *kv, succeeds=False)
@@ -182,12 +179,15 @@ def test_each_mixture_of_wheels_works_or_names_its_repair(tmp_path: Path) -> Non
 
     pip("pip install ./testing-wheel")
     repair_kv()
+
     for mixture in (".", "./testing-wheel"):
         pip(f"pip install {mixture}")
         pip(run(tmp_path, *use_kit))  # it works, and warns
         assert run(tmp_path, *use_kit) == ""
+
     pip("pip install ./client-wheel && pip uninstall -y kvstore-client")
     repair_kv()
+
     pip("pip install ./client-wheel && pip uninstall -y kvstore")
     pip(run(tmp_path, python, "-c", "import kvstore.client", succeeds=False).splitlines()[-1])
     check_installation(tmp_path, with_kit=False)

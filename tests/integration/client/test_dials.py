@@ -22,8 +22,10 @@ class HeldDials:
     """A transport whose every dial waits for its future in `dials`."""
 
     def __init__(self, endpoint):
-        self.endpoint, self.transport = endpoint, pool.HttpTransport()
-        self.dials, self.tasks = [], []
+        self.endpoint = endpoint
+        self.transport = pool.HttpTransport()
+        self.dials = []
+        self.tasks = []
 
     async def connect(self, *arguments, connect=Dialer.dial, **options):
         self.dials.append(asyncio.get_running_loop().create_future())
@@ -56,8 +58,9 @@ async def held(monkeypatch):
 
 
 async def test_burst_of_requests_shares_the_first_connection(held):
-    calls = await held.start(GET, 100)
+    calls = await held.start(GET, count=100)
     assert len(held.dials) == CLIENT_DIALS_MAX
+
     held.dials[0].set_result(None)
     await asyncio.gather(*calls[CLIENT_DIALS_MAX + 1 :])
     assert len(held.dials) == CLIENT_DIALS_MAX + 1
@@ -65,9 +68,10 @@ async def test_burst_of_requests_shares_the_first_connection(held):
 
 @pytest.mark.parametrize("lasting", [WATCH, GET._replace(waits_s=1.0)], ids=["watch", "long poll"])
 async def test_request_and_then_the_newest_stream_are_served_first(held, lasting):
-    streams = await held.start(lasting, 50)
+    streams = await held.start(lasting, count=50)
     (request,) = await held.start(GET)
     assert len(held.dials) == CLIENT_DIALS_MAX
+
     streams[0].cancel()
     await run_until_idle()
     for call in (request, streams[-1]):
@@ -76,7 +80,7 @@ async def test_request_and_then_the_newest_stream_are_served_first(held, lasting
 
 
 async def test_keepalive_does_not_queue_behind_a_thousand_watches(held):
-    await held.start(WATCH, 1_000)
+    await held.start(WATCH, count=1_000)
     (keepalive,) = await held.start(GET._replace(urgent=True))
     assert len(held.dials) == CLIENT_DIALS_MAX + 1
     held.dials[-1].set_result(None)
@@ -85,15 +89,21 @@ async def test_keepalive_does_not_queue_behind_a_thousand_watches(held):
 
 @pytest.mark.parametrize(
     ("cause", "timeout_s", "is_dead"),
-    [(ConnectionRefusedError(), 0.1, True), (TimeoutError(), LONG_S, True), (TimeoutError(), 0.1, False)],
+    [
+        pytest.param(ConnectionRefusedError(), 0.1, True, id="refused"),
+        pytest.param(TimeoutError(), LONG_S, True, id="long timeout"),
+        pytest.param(TimeoutError(), 0.1, False, id="short timeout"),
+    ],
 )
 async def test_only_a_dead_endpoint_fails_all_waiters(held, cause, timeout_s, is_dead):
     await held.start(GET, CLIENT_DIALS_MAX, timeout_s)
-    waiters = await held.start(GET, 10) + await held.start(WATCH, 10)
+    waiters = await held.start(GET, count=10) + await held.start(WATCH, count=10)
+
     failure = NotSent("no connection")
     failure.__cause__ = cause
     held.dials[0].set_exception(failure)
     await run_until_idle()
+
     assert {each.done() and isinstance(each.exception(), NotSent) for each in waiters} == {is_dead}
 
 
@@ -109,6 +119,7 @@ async def test_timeout_in_the_queue_does_not_end_the_retries(held):
     (waiter,) = await held.start(WATCH, timeout_s=0.001)
     with pytest.raises(QueueTimedOut) as raised:
         await waiter
+
     history = History((held.endpoint,), write=False, named=False)
     assert not any(history.settled(raised.value) for _ in range(100))
 
@@ -117,13 +128,16 @@ async def test_timeout_in_the_queue_does_not_end_the_retries(held):
 @pytest.mark.parametrize("connection", [None, "a connection"])
 async def test_cancelled_waiter_passes_on_its_turn_or_connection(monkeypatch, connection, cancelled_first):
     monkeypatch.setattr("kvstore.client._http.dials.CLIENT_DIALS_MAX", 1)
-    queue, ends = DialQueue(), asyncio.get_running_loop().time() + LONG_S
-    _, cancelled, last = [asyncio.create_task(queue.wait(ends, queue.offer, lasting=False)) for _ in range(3)]
+    queue = DialQueue()
+    deadline = asyncio.get_running_loop().time() + LONG_S
+    _, cancelled, last = [asyncio.create_task(queue.wait(deadline, queue.offer, lasting=False)) for _ in range(3)]
     await run_until_idle()
+
     steps = [queue.end_turn if connection is None else lambda: queue.offer(connection), cancelled.cancel]
     for step in reversed(steps) if cancelled_first else steps:
         step()
     with suppress(asyncio.CancelledError):
         await cancelled
+
     assert last.done()
     assert last.result() == connection

@@ -61,6 +61,7 @@ async def send(server: ScriptedServer, transport: HttpTransport, request: Reques
 async def test_request_contains_only_what_was_given() -> None:
     async with serving(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nKV-Stamp: 1.2.a.3\r\n\r\nok") as (server, transport):
         reply = await send(server, transport)
+
     host = server.endpoint.removeprefix("http://").encode()
     assert server.requests == [b"GET /v1/kv/a?level=one HTTP/1.1\r\nHost: " + host + b"\r\nAccept: */*\r\n\r\n"]
     assert (reply.status, reply.body, reply.headers.get("kv-STAMP")) == (200, b"ok", "1.2.a.3")
@@ -69,8 +70,13 @@ async def test_request_contains_only_what_was_given() -> None:
 @pytest.mark.parametrize(
     "response",
     [
-        b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n4\r\ndefg\r\n0\r\n\r\n",
-        b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 7\r\n\r\nabcdefg",
+        pytest.param(
+            b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n4\r\ndefg\r\n0\r\n\r\n", id="chunked"
+        ),
+        pytest.param(
+            b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 7\r\n\r\nabcdefg",
+            id="after early hints",
+        ),
     ],
 )
 async def test_connection_is_reused_after_a_complete_response(response: bytes) -> None:
@@ -82,8 +88,8 @@ async def test_connection_is_reused_after_a_complete_response(response: bytes) -
 @pytest.mark.parametrize(
     "response",
     [
-        b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\nok",
-        b"HTTP/1.0 200 OK\r\nContent-Length: 2\r\n\r\nok",
+        pytest.param(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\nok", id="close header"),
+        pytest.param(b"HTTP/1.0 200 OK\r\nContent-Length: 2\r\n\r\nok", id="HTTP 1.0"),
     ],
 )
 async def test_closing_connection_is_not_reused(response: bytes) -> None:
@@ -100,10 +106,14 @@ async def test_body_may_be_delimited_by_connection_close() -> None:
 @pytest.mark.parametrize(
     ("response", "failure", "words"),
     [
-        (None, Broken, "the other side closed the connection"),
-        (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf", Broken, "in the middle of the response"),
-        (b"SSH-2.0-OpenSSH_9.2\r\n", Broken, "not HTTP"),
-        (b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Length: 3\r\n\r\nok", Broken, "not HTTP"),
+        pytest.param(None, Broken, "the other side closed the connection", id="none"),
+        pytest.param(
+            b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf", Broken, "in the middle of the response", id="truncated"
+        ),
+        pytest.param(b"SSH-2.0-OpenSSH_9.2\r\n", Broken, "not HTTP", id="another protocol"),
+        pytest.param(
+            b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Length: 3\r\n\r\nok", Broken, "not HTTP", id="two lengths"
+        ),
     ],
 )
 async def test_incomplete_or_malformed_response_is_reported(
@@ -149,9 +159,13 @@ async def test_a_stream_is_read_at_the_speed_of_its_reader(monkeypatch: pytest.M
     async with serving(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % size + b"x" * size) as (server, transport):
         stream = await transport.open(server.endpoint, GET, begin_s=5.0, idle_s=5.0)
         assert stream.status == 200
-        read = longest = 0
+
+        read = 0
+        longest = 0
         while part := await stream.read():
-            read, longest = read + len(part), max(longest, len(part))
+            read += len(part)
+            longest = max(longest, len(part))
+
         assert (read, await stream.read()) == (size, b"")
         # One read from the socket may exceed the limit.
         assert longest <= (64 << 10) + (256 << 10)
@@ -162,6 +176,7 @@ async def test_a_closed_stream_wakes_its_reader() -> None:
     async with serving(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n", b"") as (server, transport):
         stream = await transport.open(server.endpoint, GET, begin_s=5.0, idle_s=5.0)
         assert await stream.read() == b"a"
+
         reading = asyncio.create_task(stream.read())
         await asyncio.sleep(0)
         stream.close()
@@ -173,7 +188,10 @@ async def test_the_next_address_of_a_host_is_tried(monkeypatch: pytest.MonkeyPat
     async with serving(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok") as (server, transport):
         port = int(server.endpoint.rpartition(":")[2])
         loop = asyncio.get_running_loop()
-        found = [(2, 1, 6, "", ("127.0.0.2", port)), (2, 1, 6, "", ("127.0.0.1", port))]
+        found = [
+            (socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (host, port))
+            for host in ("127.0.0.2", "127.0.0.1")
+        ]
 
         async def getaddrinfo(*_: object, **__: object) -> list[object]:
             return list(found)
@@ -190,13 +208,15 @@ async def test_the_next_address_of_a_host_is_tried(monkeypatch: pytest.MonkeyPat
 )
 def test_advice_fits_the_reason_why_a_certificate_is_not_trusted(code, message, advice) -> None:
     error = ssl.SSLCertVerificationError()
-    error.verify_code, error.verify_message = code, message
+    error.verify_code = code
+    error.verify_message = message
     assert advice in distrust_reason(error)
 
 
 def test_names_are_resolved_while_the_default_executor_is_busy() -> None:
     async def run():
-        loop, done = asyncio.get_running_loop(), threading.Event()
+        loop = asyncio.get_running_loop()
+        done = threading.Event()
         async with serving(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok") as (server, transport):
             server.endpoint = server.endpoint.replace("127.0.0.1", "localhost")
             loop.set_default_executor(ThreadPoolExecutor(1))
@@ -211,7 +231,8 @@ def test_names_are_resolved_while_the_default_executor_is_busy() -> None:
 
 def test_response_is_complete_although_a_tls_proxy_closes_at_once(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr("kvstore.client._http.pool._READ_BYTES", 64)  # so that any body needs many reads
-    pki, body = Pki(tmp_path), bytes(50_000)
+    pki = Pki(tmp_path)
+    body = bytes(50_000)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*pki.node("n1"))
 

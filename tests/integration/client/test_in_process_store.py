@@ -28,6 +28,7 @@ def test_advancing_the_clock_expires_http_and_redis_keys_in_order(kv_store: InPr
         other.set("day", "", ex=86_400)
         other.hset("hash", "a", "b")
         other.expire("hash", 3_600)
+
         for duration, left in [(3_000, 1_503), (601, 2), (86_400, 1), (timedelta(days=29), 0)]:
             kv_store.advance(duration)
             assert other.dbsize() == left
@@ -37,8 +38,10 @@ def test_advancing_the_clock_expires_http_and_redis_keys_in_order(kv_store: InPr
 def test_advancing_the_clock_expires_a_held_lock(kv_store: InProcessStore, client: Client) -> None:
     first = client.lock("l", ttl=600)
     first.acquire()
+
     kv_store.advance(300)
     assert client.txn([first.guard]).succeeded
+
     kv_store.advance(301)
     with client.lock("l", wait_s=0):
         assert not client.txn([first.guard]).succeeded
@@ -61,8 +64,13 @@ def test_next_write_fails_with_the_chosen_outcome(
     def batch(key: str) -> None:
         raise client.batch([Put(key, "")])[0]
 
-    writes = [lambda key: client.put(key, "x" * 200_000), client.increment, batch]
-    for number, write in enumerate([*writes, lambda key: client.txn([], txn.Put(key, ""))]):
+    writes = [
+        lambda key: client.put(key, "x" * 200_000),
+        client.increment,
+        batch,
+        lambda key: client.txn([], txn.Put(key, "")),
+    ]
+    for number, write in enumerate(writes):
         kv_store.fail_next_write(outcome, applied=applied)
         assert client.get("reads-pass") is None
         with pytest.raises(error) as raised:
@@ -73,14 +81,17 @@ def test_next_write_fails_with_the_chosen_outcome(
 
 def test_requests_that_write_nothing_leave_the_failure_for_a_write(kv_store: InProcessStore, client: Client) -> None:
     client.add_group("orders", "billing")
-    lease = client.grant(600)
+    lease = client.grant(ttl_seconds=600)
     kv_store.fail_next_write()
+
     assert client.consume("orders", "billing", "idle", idle_s=60, wait_s=0.01) == []
     assert client.batch([Get("k")]) == [None]
     client.keep_alive([lease])
+
     with pytest.raises(NoQuorum):
         client.publish("orders", {"n": "1"})
     client.publish("orders", {"n": "2"})
+
     writes = [
         lambda: client.consume("orders", "billing", "busy"),
         lambda: client.put("k", "", level="one"),
@@ -91,6 +102,7 @@ def test_requests_that_write_nothing_leave_the_failure_for_a_write(kv_store: InP
         kv_store.fail_next_write()
         with pytest.raises(NoQuorum):
             write()
+
     assert len(client.consume("orders", "billing", "busy")) == 1
 
 
@@ -103,11 +115,12 @@ def test_clear_discards_a_job_that_was_just_popped(kv_store: InProcessStore) -> 
 
 
 def test_store_works_while_time_is_frozen(kv_store: InProcessStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The functions that freezegun replaces stand still, for a store that runs and for a new one."""
+    """With the clocks frozen as freezegun freezes them, a running store and a new one both work."""
     with monkeypatch.context() as frozen:
         for name in ("time", "monotonic", "perf_counter"):
             frozen.setattr(time, name, lambda: 1e9)
             frozen.setattr(time, f"{name}_ns", lambda: 10**18)
+
         with InProcessStore() as new:
             for store in (kv_store, new):
                 client = store.client(timeout_s=PATIENCE_S)
@@ -131,12 +144,14 @@ def test_clear_leaves_nothing_and_keeps_clients_working(kv_store: InProcessStore
     with redis.Redis.from_url(kv_store.redis_url, db=3) as other:
         other.rpush("list", "a")
         client.batch([Put(f"k{number}", "") for number in range(1_500)])
-        client.put("fleet/leased", "", lease=client.grant(600))
+        client.put("fleet/leased", "", lease=client.grant(ttl_seconds=600))
         client.publish("k1", {"a": "b"})
         mirror = client.mirror("k1")
         kv_store.fail_next_write()
+
         kv_store.clear()
         assert (other.dbsize(), client.range().count, client.leases(), client.streams()) == (0, 0, [], [])
+
     client.put("k1", "new")
     wait_for(lambda: mirror.snapshot() == {"": "new"})
 
@@ -153,9 +168,11 @@ def test_store_leaves_no_thread_and_no_output(capfd: pytest.CaptureFixture[str])
 def test_clients_that_never_close_do_not_block_new_ones(kv_store: InProcessStore, client: Client) -> None:
     kv_store._node.machine._contents.settings["sessions_max"] = 4  # no command changes it
     client.put("k", "first")
+
     for _ in range(12):
         kv_store.client(timeout_s=PATIENCE_S).increment("jobs")
         kv_store.advance(6)
+
     assert kv_store._node.machine.sessions_open == 4
     assert client.increment("jobs") == 13  # its session was evicted
 
@@ -170,15 +187,19 @@ def test_mirror_at_level_one_starts_without_a_majority_and_is_stale(kv_store: In
             return await super().send(endpoint, request, **times)
 
     client.put("config/size", "1")
-    isolated = kv_store.client(timeout_s=PATIENCE_S, transport=(network := MinorityTransport()))
+    network = MinorityTransport()
+    isolated = kv_store.client(timeout_s=PATIENCE_S, transport=network)
     with pytest.raises(NoQuorum):
         isolated.mirror("config/")
+
     mirror = isolated.mirror("config/", decode=int, level="one")
     assert (mirror["size"], mirror.stale, mirror.age_s()) == (1, True, math.inf)
+
     network.cut_off = False
     wait_for(lambda: not mirror.stale)
     client.put("config/size", "2")
     wait_for(lambda: mirror["size"] == 2)
+
     assert not client.mirror("config/", level="one").stale
     with pytest.raises(ValueError, match="one or quorum"):
         client.mirror("config/", level="all")

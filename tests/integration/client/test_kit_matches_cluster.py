@@ -61,6 +61,7 @@ def test_a_lock_excludes_others_and_fences_its_former_holder(store, kv) -> None:
         with pytest.raises(LockTimeout):
             other.lock("report", wait_s=0).acquire()
         assert kv.txn([guard], txn.Put("author", "first")).succeeded
+
     with other.lock("report", wait_s=0):
         assert not kv.txn([guard], txn.Put("author", "late")).succeeded
 
@@ -79,6 +80,7 @@ def test_a_mirror_follows_writes_and_expiry(store, kv) -> None:
     flags = kv.mirror("flags/")
     kv.put("flags/sale", "on", ttl=5)
     wait_for(lambda: flags.snapshot() == {"theme": "dark", "sale": "on"})
+
     store.advance(6)
     wait_for(lambda: flags.snapshot() == {"theme": "dark"})
 
@@ -91,6 +93,7 @@ def test_a_job_returns_to_its_queue_only_if_its_worker_never_read_it(store, cach
         with socket.create_connection((address.hostname, address.port), PATIENCE_S) as killed:
             killed.sendall(b"LPOP jobs\r\n")
             killed.recv(1, socket.MSG_PEEK)
+
         store.advance(limits.HANDOUT_HOLD_MS / 1_000 + 3)
         assert cache.lrange("jobs", 0, -1) == [b"unread"]
 
@@ -99,9 +102,11 @@ def test_the_event_of_a_dead_consumer_is_handed_over(store, kv, cache) -> None:
     kv.add_group("orders", "billing")
     kv.publish("orders", {"order": "7"})
     (event,) = kv.consume("orders", "billing", "dead")
+
     store.advance(3)
     assert len(cache.xpending_range("orders", "billing", "-", "+", 10, idle=2_000)) == 1
     assert cache.xinfo_consumers("orders", "billing")[0]["idle"] >= 2_000
+
     assert kv.consume("orders", "billing", "patient", idle_s=HOUR_S) == []
     assert [each.id for each in kv.consume("orders", "billing", "next", idle_s=2)] == [event.id]
     assert kv.acknowledge("orders", "billing", event) == 1
@@ -112,6 +117,7 @@ def test_each_kind_of_time_to_live_ends(store, kv, cache) -> None:
     kv.put("code/leased", "", lease=kv.grant(4))
     cache.pipeline().hset("code/hash", "a", "b").expire("code/hash", 2).execute()
     cache.set("code/long", "", ex=HOUR_S)
+
     store.advance(5)
     wait_for(lambda: cache.keys("code/*") == [b"code/long"])
     assert HOUR_S - 600 < cache.ttl("code/long") <= HOUR_S - 4
@@ -121,7 +127,9 @@ def test_absolute_times_are_those_of_the_store(store, cache) -> None:
     before_s, _ = cache.time()
     store.advance(3)
     assert cache.time()[0] >= before_s + 3
+
     cache.set("offer", "", exat=before_s + 3)
     assert not cache.exists("offer")
+
     scripted = cache.eval("return redis.call('XADD', KEYS[1], '*', 'a', 'b')", 1, "log")
     assert int(scripted.partition(b"-")[0]) >= (before_s + 3) * 1_000

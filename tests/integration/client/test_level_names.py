@@ -34,13 +34,18 @@ def test_ranges_mirrors_and_transactions(kv_store):
     with client.mirror("a/", level="ONE") as mirror:
         assert len(mirror) == 1
     assert client.txn(level="ALL").succeeded
+
     with pytest.raises(BadRequest, match="a transaction takes level quorum or all") as refused:
         client.txn(level="ONE")
     assert refused.value.level == "one"
 
 
 @pytest.mark.parametrize(
-    ("form", "encode"), [("json", lambda body: json.dumps(body).encode()), ("msgpack", msgpack.packb)]
+    ("form", "encode"),
+    [
+        pytest.param("json", lambda body: json.dumps(body).encode(), id="json"),
+        pytest.param("msgpack", msgpack.packb, id="msgpack"),
+    ],
 )
 async def test_body_of_a_batch(kv_store, form, encode):
     key = "k" if form == "json" else b"k"
@@ -62,9 +67,12 @@ def test_kv_and_its_shell(kv_store, monkeypatch, capfd, tmp_path):
     monkeypatch.setenv("KV_ENDPOINTS", kv_store.endpoint)
     assert main.run(["put", "k", "v", "--level", "ALL", "-o", "json"]) == 0
     assert json.loads(capfd.readouterr().out)["level"] == "all"
+
     assert main.run(["get", "k", "--level", "One", "--max-staleness-ms", "0"]) == 0
     assert capfd.readouterr().out == "v"
-    (script := tmp_path / "script").write_text(".level ALL\nput k w -o json\n")
+
+    script = tmp_path / "script"
+    script.write_text(".level ALL\nput k w -o json\n")
     with script.open() as stdin:
         monkeypatch.setattr("sys.stdin", stdin)
         assert main.run(["shell"]) == 0
@@ -73,6 +81,6 @@ def test_kv_and_its_shell(kv_store, monkeypatch, capfd, tmp_path):
 
 def test_history_and_formulas():
     pairing = Pairing()
-    pairing.add(Line(0, 0, 1, "invoke", "read", key="k", level="ONE"))
+    pairing.add(Line(i=0, t_ns=0, process=1, type="invoke", f="read", key="k", level="ONE"))
     assert pairing.history.operations[0].level == "one"
-    assert level_availability("ALL", 3, 0.5) == 0.125
+    assert level_availability("ALL", n=3, p=0.5) == 0.125

@@ -64,18 +64,20 @@ async def test_free_lock_is_acquired_immediately_and_held_lock_names_holder(
 ) -> None:
     held, acquire = kind(client)
     await acquire(wait_s=0)
+
     other, acquire = kind(client)
     with pytest.raises(TimeoutError) as raised:
         await acquire(wait_s=0)
     assert isinstance(raised.value, LockTimeout)
     assert raised.value.holder == Leader(b"me", held.key, held.token)
     assert raised.value.since == datetime.fromtimestamp(WALL_MS // 1000, UTC)
-    assert f"is held by me (token {held.token}, key {held.key.decode()}, since 2023-11-14 22:13:20 UTC)" in str(
-        raised.value
-    )
+    holder = f"is held by me (token {held.token}, key {held.key.decode()}, since 2023-11-14 22:13:20 UTC)"
+    assert holder in str(raised.value)
     assert len(await client.leases()) == 1  # the waiter that gave up has left the queue
+
     with pytest.raises(LockTimeout):
         await acquire(wait_s=0.01)
+
     await held.__aexit__(None, None, None)
     await acquire(wait_s=0)
     assert other.token > held.token
@@ -95,6 +97,7 @@ async def test_lease_revoked_before_queueing_raises_lease_lost(
     _, acquire = kind(client)
     with pytest.raises(LeaseLost, match="the lease does not exist"):
         await acquire()
+
     monkeypatch.undo()
     await acquire()
 
@@ -108,6 +111,7 @@ async def test_lock_object_is_reusable_and_excludes_its_other_users(client: Asyn
             assert 0 < shared.remaining_seconds <= 10
             tokens.append(shared.token)
         assert shared.remaining_seconds == 0
+
     async with shared:
         tokens.append(shared.token)
         with pytest.raises(LockTimeout, match="held by me"):
@@ -118,9 +122,11 @@ async def test_lock_object_is_reusable_and_excludes_its_other_users(client: Asyn
         assert (await client.txn([shared.guard], [Put(b"k", b"v")])).succeeded
         third.cancel()
         assert not second.done()
+
     await asyncio.wait_for(second, PATIENCE_S)
     tokens.append(shared.token)
     assert (await client.txn([shared.guard], [Put(b"k", b"v")])).succeeded
+
     await shared.__aexit__(None, None, None)
     await shared.__aexit__(None, None, None)
     assert tokens == sorted(set(tokens))
@@ -130,7 +136,9 @@ async def test_lock_object_is_reusable_and_excludes_its_other_users(client: Asyn
 async def test_threads_share_a_lock_like_a_threading_lock(node: HttpFixture, endpoint: str) -> None:
     def count() -> int:
         with Client([endpoint], timeout_s=PATIENCE_S) as client, ThreadPoolExecutor(4) as pool:
-            shared, barrier, counter = client.lock("l"), threading.Barrier(4), [0]
+            shared = client.lock("l")
+            barrier = threading.Barrier(4)
+            counter = [0]
 
             def work() -> None:
                 barrier.wait()
@@ -142,6 +150,7 @@ async def test_threads_share_a_lock_like_a_threading_lock(node: HttpFixture, end
 
             for each in [pool.submit(work) for _ in range(4)]:
                 each.result(PATIENCE_S)
+
             shared.acquire()
             pool.submit(shared.release).result(PATIENCE_S)  # by another thread, as threading.Lock allows
             shared.acquire(wait_s=0)
@@ -157,10 +166,12 @@ async def test_cancelled_waiter_leaves_the_lock_object_usable(client: AsyncClien
         waiting = asyncio.create_task(shared.acquire())
         async with client.watch(prefix=b"l/", start=first.token + 1) as watch:
             await asyncio.wait_for(anext(watch), PATIENCE_S)  # it has joined the queue
+
         await shared.release()  # holds nothing yet: nothing happens
         waiting.cancel()
         with pytest.raises(asyncio.CancelledError):
             await waiting
+
     async with shared:
         assert not shared.lost
 
@@ -172,6 +183,7 @@ async def test_lease_is_not_reentrant_but_is_reusable(client: AsyncClient) -> No
         with pytest.raises(RuntimeError, match="held already"):
             await lease.begin()
         assert 0 < lease.remaining_seconds <= 30
+
     async with lease:
         assert await client.leases() == [lease.id]
         assert lease.id != first
@@ -185,12 +197,14 @@ async def test_lease_is_lost_after_a_long_machine_suspend(endpoint: str) -> None
         lock = client.lock("l", ttl_seconds=60)
         await lock.acquire()
         assert not lock.lost
+
         slept_s = 61.0
         assert lock.lost  # at once, though the event loop has seen no time pass
         assert lock.remaining_seconds == 0
         with pytest.raises(LeaseLost, match="could not be kept alive for 60 s"):
             lock.check()
         assert await lock.wait_lost(PATIENCE_S)
+
         await lock.release()
         assert lock.lost  # and it stays lost
 
@@ -224,7 +238,7 @@ async def test_keepalives_use_the_same_clock_as_expiry() -> None:
         now_s = max(now_s, before + seconds)
 
     cluster = FakeLeaseClient(Pacing(lambda: now_s, sleep))
-    async with AsyncLease(cluster, 30, 5, cluster.pacing) as lease:
+    async with AsyncLease(cluster, ttl_seconds=30, timeout_s=5, pacing=cluster.pacing) as lease:
         while now_s < 95:
             await asyncio.sleep(0)
         assert not lease.lost
@@ -234,9 +248,11 @@ async def test_keepalives_use_the_same_clock_as_expiry() -> None:
 async def test_and_between_comparisons_warns_and_a_failed_transaction_is_false(kv):
     async with kv.lock("printer") as lock:
         assert await kv.txn([lock.guard])
+
     with pytest.warns(RuntimeWarning, match=r"txn\(\[first, second\]") as warned:
         await kv.txn(lock.guard and txn.exists("paper"))
     assert warned[0].filename == __file__
+
     assert not await kv.txn([lock.guard])
     assert not (await kv.txn(then=[txn.Txn([lock.guard])])).results[0]
 

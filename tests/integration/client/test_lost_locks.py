@@ -30,6 +30,7 @@ def test_block_raises_if_the_lease_was_revoked(kv_store, client, holder):
     with pytest.raises(LeaseLost, match="expired or was revoked"), held:
         kv_store.client(timeout_s=PATIENCE_S).revoke(*client.leases())
     assert held.lost
+
     with held:
         assert not held.lost
     assert not held.lost
@@ -107,6 +108,7 @@ def test_lease_that_its_own_client_revokes_is_not_lost(kv_store, client):
     with client.lease(ttl=TTL_S) as lease:
         client.revoke(lease)
     assert not lease.lost
+
     with pytest.raises(LeaseLost), lease:  # the next block has a new lease
         kv_store.advance(TTL_S + 1)
 

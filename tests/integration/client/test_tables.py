@@ -39,11 +39,13 @@ async def test_row_is_inserted_once_and_updated_conditionally_on_its_revision(ta
     found = await table.get("db-1")
     assert found is not None
     assert (found.key, found.row, found.revision) == ("db-1", Resource("db"), revision)
+
     changed = await table.put("db-1", Resource("db", "running"), revision=revision)
     with pytest.raises(PreconditionFailed):
         await table.put("db-1", Resource("db", "failed"), revision=revision)
     with pytest.raises(PreconditionFailed):
         await table.delete("db-1", revision=revision)
+
     assert await table.delete("db-1", revision=changed)
     assert not await table.delete("db-1")
     assert await table.get("db-1") is None
@@ -74,17 +76,21 @@ async def test_cache_holds_existing_and_new_rows(client: AsyncClient, table: Tab
     await table.insert("a", Resource("a"))
     await client.put("resourcesful", "not of this table")
     notifications: list[set[str]] = []
+
     async with table.cache() as cache:
         cache.on_change(notifications.append)
         assert [entry.row.name for entry in cache.values()] == ["a"]
+
         await table.insert("b", Resource("b"))
         await table.delete("a")
         await eventually(lambda: list(cache) == ["b"])
         assert notifications == [{"b"}, {"a"}]
+
         entry = cache["b"]
         assert isinstance(entry, Entry)
         assert await table.get("b") == entry
         assert 0 <= cache.age_s() < 60
+
     await table.insert("c", Resource("c"))
     assert list(cache) == ["b"]  # it stays as it was
 
@@ -124,7 +130,10 @@ def invite(row):
     return Show(row.seats, row.guests)
 
 
-@pytest.mark.parametrize(("change", "expected"), [(sell, Show(3)), (invite, Show(5, ["ada", "ada"]))])
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [pytest.param(sell, Show(3), id="same object"), pytest.param(invite, Show(5, ["ada", "ada"]), id="shared list")],
+)
 async def test_update_writes_a_row_that_was_modified_in_place(client, change, expected):
     shows = Table(client, "shows/", Show)
     await shows.put("a", Show(5))
@@ -132,15 +141,26 @@ async def test_update_writes_a_row_that_was_modified_in_place(client, change, ex
     assert (await shows.get("a")).row == expected
 
 
-@pytest.mark.parametrize("row", [Show(2.5), Show(5.0), Show(5, [1]), None, Resource("db")])
+@pytest.mark.parametrize(
+    "row",
+    [
+        pytest.param(Show(2.5), id="fraction"),
+        pytest.param(Show(5.0), id="whole float"),
+        pytest.param(Show(5, [1]), id="number as a guest"),
+        pytest.param(None, id="None"),
+        pytest.param(Resource("db"), id="another struct"),
+    ],
+)
 async def test_row_that_could_not_be_read_back_is_not_written(client, row):
     shows = Table(client, "shows/", Show)
     revision = await shows.put("a", Show(5))
+
     for write in (shows.put("a", row), shows.insert("b", row), shows.update("a", lambda _: row)):
         with pytest.raises(NotARow, match="was not written"):
             await write
     with pytest.raises(NotARow, match="was not written"):
         shows.step("a", row)
+
     assert [entry.revision async for entry in shows.scan()] == [revision]
 
 
@@ -150,13 +170,14 @@ async def test_scan_and_cache_skip_locks_but_not_rows_with_similar_names(client,
         await table.put(name, Resource(name))
     async with client.lock(table.key("db"), once="today"):
         pass
+
     async with client.lock(table.key("db")), client.lock("resources"), table.cache() as cache:
         assert [entry.key async for entry in table.scan()] == names
         assert (list(cache), cache.unreadable) == (names, set())
 
 
 async def test_each_way_to_write_a_row_attaches_its_lease(client: AsyncClient, table: Table[Resource]) -> None:
-    lease = await client.grant(600)
+    lease = await client.grant(ttl_seconds=600)
     await table.insert("a", Resource("a"), lease=lease)
     await table.put("b", Resource("b"), lease=lease)
     await client.txn(then=table.step("c", Resource("c"), lease=lease))
