@@ -72,7 +72,7 @@ async def node(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[
     node.gate.close()
 
 
-@pytest.mark.parametrize("node", [AUDIT_DEFAULT], indirect=True)
+@pytest.mark.parametrize("node", [AUDIT_DEFAULT], indirect=True, ids=["default"])
 async def test_retryable_refusals_of_an_outdated_node_are_recorded(node: AuditFixture) -> None:
     node.store.may_be_outdated = lambda: True
     await node.request_as("r-read", "GET", "/v1/kv/b/1")
@@ -83,6 +83,7 @@ async def test_retryable_refusals_of_an_outdated_node_are_recorded(node: AuditFi
 async def test_entry_records_user_operation_target_and_outcome(node: AuditFixture) -> None:
     assert (await node.request_as("r-write", "PUT", "/v1/kv/a/9", "X-Request-Id: mine", body=b"MARKER")).status == 200
     assert (await node.request_as("r-write", "PUT", "/v1/kv/b%2F9?level=one", body=b"MARKER")).status == 403
+
     (allowed, refused) = await node.entries()
     (documented,) = (json.loads(block.text) for block in blocks("docs/operations/auth.md") if block.language == "json")
     assert set(documented) == set(refused)
@@ -116,9 +117,11 @@ async def test_batches_transactions_ranges_logins_and_unknown_callers_are_logged
     await node.request("POST", "/v1/auth/token", body=json_body(user="root", password=ROOT_PASSWORD))
     await node.request("POST", "/v1/auth/token", body=json_body(user="root", password="MARKER wrong"))
     await node.request("GET", "/v1/kv/a/1", "Authorization: Bearer MARKER")
+
     entries = await node.entries()
     assert "MARKER" not in node.path.read_text()
     assert ROOT_PASSWORD not in node.path.read_text()
+
     batch, txn, range_, login, token, failed_login, refused_token, unknown = entries
     assert (batch["keys"], batch["refused"]) == (["a/5", "b/1"], 1)
     assert (txn["keys"], txn["revision"]) == (["a/6", "a/7"], 4)
@@ -141,6 +144,7 @@ async def test_redis_commands_are_logged(node: AuditFixture) -> None:
     ]
     for words in requests:
         await conn.call(*words)
+
     logged = [(each["what"], each["user"], each["code"], each.get("keys")) for each in await node.entries()]
     assert logged == [
         ("GET", None, "NOAUTH", ["a/1"]),
@@ -156,6 +160,7 @@ async def test_each_pipelined_write_is_authorized_and_logged(node: AuditFixture)
     conn.writer.write(b"HSET a/h f v\r\nRPUSH a/h x\r\nRPUSH b/1 x\r\nRPUSH a/l x\r\nDEL a/l\r\n")
     for _ in range(5):
         await conn.read()
+
     assert await node.logged("what", "code", "keys") == [
         ("HSET", None, ["a/h"]),
         ("RPUSH", "WRONGTYPE", ["a/h"]),
@@ -179,6 +184,7 @@ async def test_entries_of_a_transaction_follow_its_selects(node: AuditFixture) -
     conn = await node.connect_redis("r-write")
     for words in ("MULTI", "SELECT 5", "SET forbidden x"):
         await conn.call(*words.split())
+
     assert await node.logged("what", "database") == [("FLUSHDB", 0), ("FLUSHDB", 7), ("SET", 5)]
 
 
@@ -187,6 +193,7 @@ async def test_channels_and_changes_of_consumer_groups_are_logged(node: AuditFix
     for words in ("XGROUP CREATE s g $ MKSTREAM", "XGROUP DESTROY s g", "PUBLISH c MARKER", "SUBSCRIBE c"):
         await conn.call(*words.split())
     await conn.call("PING")
+
     assert await node.logged("what", "kind", "keys") == [
         ("XGROUP", "write", ["s"]),
         ("XGROUP", "write", ["s"]),
@@ -206,6 +213,7 @@ async def test_transaction_of_unknown_outcome_is_logged(node: AuditFixture) -> N
     conn = await node.connect_redis("root")
     for words in ("MULTI", "SET a/1 x", "SET a/2 x"):
         await conn.call(*words.split())
+
     node.store.fail = DeadlineExceeded("no answer")
     code = str(await conn.call("EXEC")).split()[0]
     assert await node.logged("what", "code", "keys") == [("SET", code, ["a/1"]), ("SET", code, ["a/2"])]
@@ -213,12 +221,15 @@ async def test_transaction_of_unknown_outcome_is_logged(node: AuditFixture) -> N
 
 async def test_get_that_is_withheld_after_a_revocation_is_logged_as_refused(node: AuditFixture) -> None:
     conn = await node.connect_redis("r-read")
-    node.store.gate, calls = asyncio.Event(), len(node.store.calls)
+    node.store.gate = asyncio.Event()
+    calls_before = len(node.store.calls)
     reply = asyncio.create_task(conn.call("GET", "a/1"))
-    await eventually(lambda: len(node.store.calls) > calls)
+    await eventually(lambda: len(node.store.calls) > calls_before)
+
     node.change(USER_REVOKE, "r-read", "read")
     node.store.gate.set()
     await reply
+
     assert await node.logged("what", "code") == [("GET", "NOPERM")]
 
 
@@ -226,19 +237,21 @@ async def test_get_that_is_withheld_after_a_revocation_is_logged_as_refused(node
 async def test_keys_that_a_script_builds_are_logged_with_written_ones_first(node: AuditFixture) -> None:
     conn = await node.connect_redis("root")
     script = "for n = 1, ARGV[2] do redis.call('GET', 'r' .. n) end return redis.call('DEL', 'invoice:' .. ARGV[1])"
+
     await conn.call("SELECT", "3")
     await conn.call("EVAL", script, "1", "declared", "1", "30")
     await conn.call("MULTI")
     await conn.call("EVAL", script, "0", "2", "1")
     await conn.call("EVAL", script, "0", "3", "0")
     await conn.call("EXEC")
+
     (many, total), *queued = await node.logged("keys", "keys_total")
     assert (many[:3], len(many), total) == (["__db3__:invoice:1", "__db3__:declared", "__db3__:r1"], 16, 32)
     assert queued == [(["__db3__:invoice:2", "__db3__:r1"], None), (["__db3__:invoice:3"], None)]
 
 
 @needs_lua
-@pytest.mark.parametrize("node", [("refused",)], indirect=True)
+@pytest.mark.parametrize("node", [("refused",)], indirect=True, ids=["refusals only"])
 async def test_refusal_that_a_script_catches_is_logged(node: AuditFixture) -> None:
     conn = await node.connect_redis("r-read")
     await conn.call("EVAL", "redis.pcall('GET', 'a/1') return 1", "0")
@@ -256,6 +269,7 @@ async def test_jobs_of_an_emptied_rq_queue_are_logged(node: AuditFixture, monkey
         count = count + 1 end return count"""
     conn = await node.connect_redis("root")
     await conn.call("RPUSH", "q", *map(str, range(30)))
+
     assert await conn.call("EVAL", script, "1", "q") == 30
     keys, total = (await node.logged("keys", "keys_total"))[-1]
     assert (keys[:3], total) == (["q", "job:0", "job:0:dependents"], 61)
@@ -268,19 +282,21 @@ async def test_only_configured_kinds_are_logged(node: AuditFixture) -> None:
     await node.request_as("root", "GET", "/v1/auth/users")
     await node.request_as("r-write", "GET", "/v1/kv/a/1")
     await node.request_as("root", "GET", "/livez")
+
     logged = [(each["what"], each["status"]) for each in await node.entries()]
-    assert logged == (
-        [("PUT /v1/kv/{key}", 200), ("GET /v1/auth/users", 200), ("GET /v1/kv/{key}", 403)] if node.audit.kinds else []
-    )
+    by_default = [("PUT /v1/kv/{key}", 200), ("GET /v1/auth/users", 200), ("GET /v1/kv/{key}", 403)]
+    assert logged == (by_default if node.audit.kinds else [])
 
 
 async def test_without_auth_entries_have_no_user(tmp_path: Path) -> None:
     node = AuditFixture(tmp_path / "audit.log", AUDIT_DEFAULT)
     await node.server.start()
+
     await node.request_as("root", "POST", "/v1/auth/disable")
     await node.request("PUT", "/v1/kv/a/1", body=b"x")
     last = (await node.entries())[-1]
     assert (last["user"], last["what"], last["outcome"]) == (None, "PUT /v1/kv/{key}", "committed")
+
     for conn in node.connections:
         conn.writer.close()
     await node.server.close()
@@ -316,14 +332,17 @@ def test_files_are_rotated_and_bounded(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr(limits, "AUDIT_FILES_MAX", 3)
     path = tmp_path / "audit.log"
     log = AuditLog(str(path), AUDIT_KINDS, "n1")
+
     for number in range(40):
         log.note(number=number, keys=[b"k" * 1_000, b"\xff"])
     log.close()
+
     assert sorted(each.name for each in tmp_path.iterdir()) == ["audit.log", "audit.log.1", "audit.log.2"]
     assert os.stat(path).st_mode & 0o777 == 0o600
     last = json.loads(path.read_text().splitlines()[-1])
     assert (last["number"], log.written_total, log.lost_total) == (39, 40, 0)
     assert [len(key) for key in last["keys"]] == [limits.AUDIT_KEY_BYTES_MAX + 3, 4]
+
     reopened = AuditLog(str(path), AUDIT_KINDS, "n1")
     reopened.note(number=40)
     reopened.close()
@@ -336,6 +355,7 @@ def test_entry_is_one_line_of_ascii_with_its_time(tmp_path: Path, monkeypatch: p
     log = AuditLog(str(tmp_path / "audit.log"), AUDIT_KINDS, "n1")
     log.note(name=text, keys=[b"a", b"b"])
     log.close()
+
     expected = {"time": "1970-01-02T00:00:00.007+00:00", "node": "n1", "name": text, "keys": ["a", "b"]}
     assert (tmp_path / "audit.log").read_text() == json.dumps(expected) + "\n"
 
@@ -344,6 +364,7 @@ def test_overflowing_entries_are_counted_without_blocking(tmp_path: Path, monkey
     monkeypatch.setattr(limits, "AUDIT_WAITING_MAX", 5)
     with pytest.raises(IsADirectoryError):  # reported before the node serves
         AuditLog(str(tmp_path), AUDIT_KINDS, "n1")
+
     log = AuditLog(str(tmp_path / "audit.log"), AUDIT_KINDS, "n1")
     log._file.close()  # makes the next write fail, once
     log.note(number=0)
@@ -353,6 +374,7 @@ def test_overflowing_entries_are_counted_without_blocking(tmp_path: Path, monkey
     log.note(number=1)
     log.close()
     assert (log.lost_total, log.written_total) == (1, 1)
+
     for number in range(20):  # the writer thread has stopped
         log.note(number=number)
     assert log.lost_total == 1 + 15

@@ -24,7 +24,8 @@ async def refusal_of_get(client: AsyncClient, key: bytes) -> type[Exception] | N
 
 
 async def test_common_name_identifies_the_user(tmp_path: Path) -> None:
-    pki, store = Pki(tmp_path), MemoryStore()
+    pki = Pki(tmp_path)
+    store = MemoryStore()
     for action, *arguments in (
         (ROLE_ADD, "r"),
         (ROLE_GRANT, "r", READ, b"a", b"b"),
@@ -34,7 +35,9 @@ async def test_common_name_identifies_the_user(tmp_path: Path) -> None:
     ):
         op = commands.checked(commands.auth(action, *arguments), store.auth.revision)  # type: ignore[arg-type]
         assert store.apply(op).status == 0
-    reloader, authenticator = pki.reloader("n1"), Authenticator(store)
+
+    reloader = pki.reloader("n1")
+    authenticator = Authenticator(store)
     http = HttpServer(
         store, Metrics(), listen=("127.0.0.1", 0), tls=reloader, gate=authenticator, shutdown_s=1.0, drain_s=0.05
     )
@@ -44,10 +47,12 @@ async def test_common_name_identifies_the_user(tmp_path: Path) -> None:
     await http.start()
     await redis.start()
     url = f"https://127.0.0.1:{http.address[1]}"
+
     found = {}
     for name in ("alice", "mallory", None):
         async with AsyncClient([url], tls=pki.tls(name), sessions=False) as client:
             found[name] = (await refusal_of_get(client, b"a"), await refusal_of_get(client, b"b"))
+
         context = pki.context(None if name is None else pki.client(name))
         reader, writer = await asyncio.open_connection(*redis.address, ssl=context)
         writer.write(b"GET a\r\nGET b\r\n")
@@ -58,11 +63,13 @@ async def test_common_name_identifies_the_user(tmp_path: Path) -> None:
         first, second = received.splitlines()[:2]
         assert first == (b"$-1" if name == "alice" else b"-NOAUTH Authentication required.")
         assert second.startswith(b"-NOPERM" if name == "alice" else b"-NOAUTH")
+
     assert found == {
         "alice": (None, Forbidden),
         "mallory": (Unauthenticated, Unauthenticated),
         None: (Unauthenticated, Unauthenticated),
     }
+
     await http.close()
     await redis.close()
     authenticator.close()

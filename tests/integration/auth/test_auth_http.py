@@ -51,7 +51,9 @@ async def node() -> AsyncIterator[AuthHttpFixture]:
 
 
 async def test_body_of_forbidden_request_is_freed(node: AuthHttpFixture) -> None:
-    conn, token, largest = await node.connect(), node.token("r-read"), bytes(limits.VALUE_BYTES_MAX)
+    conn = await node.connect()
+    token = node.token("r-read")
+    largest = bytes(limits.VALUE_BYTES_MAX)
     with memory_grows_by_at_most(4 * len(largest)):
         for _ in range(20):
             refused = await conn.request("PUT", "/v1/kv/a/1", f"Authorization: Bearer {token}", body=largest)
@@ -61,14 +63,11 @@ async def test_body_of_forbidden_request_is_freed(node: AuthHttpFixture) -> None
 async def test_refusal_does_not_reveal_whether_the_key_exists(node: AuthHttpFixture) -> None:
     present = await node.request_as("r-read", "GET", "/v1/kv/b/1")
     absent = await node.request_as("r-read", "GET", "/v1/kv/b/2")
-    assert (
-        present.json["detail"].replace("b/1", "b/2")
-        == absent.json["detail"]
-        == ("read is not allowed on the key 'b/2'")
-    )
-    assert {key: present.json[key] for key in present.json if key not in ("detail", "request_id")} == {
-        key: absent.json[key] for key in absent.json if key not in ("detail", "request_id")
-    }
+
+    assert absent.json["detail"] == "read is not allowed on the key 'b/2'"
+    assert present.json["detail"].replace("b/1", "b/2") == absent.json["detail"]
+    ignored = {"detail": None, "request_id": None}
+    assert present.json | ignored == absent.json | ignored
 
 
 async def test_batch_is_authorized_per_operation(node: AuthHttpFixture) -> None:
@@ -78,6 +77,7 @@ async def test_batch_is_authorized_per_operation(node: AuthHttpFixture) -> None:
         {"op": "get", "key": "a/1"},
         {"op": "delete", "key": "a/1"},
     ]
+
     results = (await node.request_as("r-write", "POST", "/v1/batch", body=json_body(ops=ops))).json["results"]
     assert results[0]["outcome"] == "committed"
     assert [(each["code"], each["outcome"]) for each in results[1:]] == [
@@ -94,26 +94,30 @@ async def test_login_returns_a_token_that_a_password_change_invalidates(node: Au
     unknown_user = await node.request("POST", "/v1/auth/token", body=json_body(user="who?", password="wrong wrong"))
     assert wrong_password.status == unknown_user.status == 401
     assert wrong_password.json["detail"] == unknown_user.json["detail"]
+
     response = (await node.request("POST", "/v1/auth/token", body=login)).json
     assert (response["user"], response["expires_seconds"]) == ("root", 900)
-    line = f"Authorization: Bearer {response['token']}"
-    assert (await node.request("GET", "/v1/kv/b/1", line)).body == b"theirs"
-    changed = await node.request("PUT", f"/v1/auth/users/{ROOT}/password", line, body=json_body(password="another one"))
+    authorization = f"Authorization: Bearer {response['token']}"
+    assert (await node.request("GET", "/v1/kv/b/1", authorization)).body == b"theirs"
+
+    changed = await node.request(
+        "PUT", f"/v1/auth/users/{ROOT}/password", authorization, body=json_body(password="another one")
+    )
     assert changed.status == 200
-    assert (await node.request("GET", "/v1/kv/b/1", line)).status == 401
-    assert (
-        await node.request("POST", "/v1/auth/token", body=json_body(user="root", password="another one"))
-    ).status == 200
+    assert (await node.request("GET", "/v1/kv/b/1", authorization)).status == 401
+    new_login = json_body(user="root", password="another one")
+    assert (await node.request("POST", "/v1/auth/token", body=new_login)).status == 200
 
 
 async def test_password_is_not_verified_after_the_deadline(
     node: AuthHttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    busy, checked = threading.Event(), []
+    may_finish = threading.Event()
+    checked = []
 
     def verify_password(_record: bytes, password: str) -> bool:
         checked.append(password)
-        return busy.wait(10)
+        return may_finish.wait(10)
 
     monkeypatch.setattr(passwords, "verify_password", verify_password)
     attempts = [
@@ -121,10 +125,12 @@ async def test_password_is_not_verified_after_the_deadline(
         for number in range(limits.PASSWORD_WORKERS_MAX)
     ]
     await eventually(lambda: len(checked) == len(attempts))
+
     late = json_body(user="root", password="too late")
     response = await node.request("POST", "/v1/auth/token?timeout_ms=50", body=late)
     assert (response.status, response.json["code"]) == (429, "overloaded")
-    busy.set()
+
+    may_finish.set()
     await asyncio.gather(*attempts)
     assert "too late" not in checked
 
@@ -139,9 +145,8 @@ async def test_password_guessing_is_throttled(node: AuthHttpFixture) -> None:
 
 async def test_user_may_change_only_their_own_password(node: AuthHttpFixture) -> None:
     async def change(user: str, owner: str, password: str | None) -> int:
-        return (
-            await node.request_as(user, "PUT", f"/v1/auth/users/{owner}/password", body=json_body(password=password))
-        ).status
+        body = json_body(password=password)
+        return (await node.request_as(user, "PUT", f"/v1/auth/users/{owner}/password", body=body)).status
 
     # A user known only by certificate or external token may not set a password: it would outlive those credentials.
     assert await change("nobody", "nobody", "long enough") == 403
@@ -164,6 +169,7 @@ async def test_unauthorized_password_change_is_not_hashed(
 
     monkeypatch.setattr(node.gate.passwords, "hash_password", hash_password)
     new = json_body(password="long enough")
+
     for method, target, data in (
         ("PUT", f"/v1/auth/users/{ROOT}/password", new),
         ("PUT", "/v1/auth/users/nobody/password", new),
@@ -172,6 +178,7 @@ async def test_unauthorized_password_change_is_not_hashed(
     ):
         assert (await node.request_as("nobody", method, target, body=data)).status == 403, target
     assert not hashed
+
     node.change(USER_PASSWORD, "nobody", ROOT_PASSWORD_RECORD)
     statuses = [
         (await node.request_as("nobody", "PUT", "/v1/auth/users/nobody/password", body=new)).status for _ in range(6)
@@ -187,6 +194,7 @@ async def test_digests_and_alarm_details_need_admin_or_full_read_access(node: Au
         view = (await node.request_as(user, "GET", "/v1/cluster")).json
         visible[user] = (view["members"][0]["digest"] is not None, "b/1" in view["alarms"][0]["detail"])
     assert visible == {"nobody": (False,) * 2, "r-read": (False,) * 2, "r-admin": (True,) * 2, ROOT: (True,) * 2}
+
     node.change(ROLE_GRANT, "read", READ, b"", None)
     assert (await node.request_as("r-read", "GET", "/v1/cluster")).json["members"][0]["digest"]
 
@@ -205,6 +213,7 @@ async def test_refusal_does_not_reveal_writes_of_other_users(node: AuthHttpFixtu
         ):
             assert response.status in (401, 403)
             assert not {"KV-Stamp", "KV-Revision", "KV-Applied-Index", "ETag"} & set(response.headers), target
+
     for target in ("/v1/kv/b/1?level=none", "/v1/settings", "/v1/auth"):
         assert "KV-Stamp" not in (await node.request_as("nobody", "GET", target)).headers, target
         assert "KV-Stamp" in (await node.request_as("r-read", "GET", target)).headers, target
@@ -222,6 +231,7 @@ async def test_request_that_waits_for_pending_writes_keeps_its_permissions(node:
 async def put_once(
     node: AuthHttpFixture, user: str, value: bytes, *lines: str, target: str = "/v1/kv/a/9"
 ) -> tuple[int, Any]:
+    """The status of a put, and its revision, receipt or error code."""
     response = await node.request_as(user, "PUT", target, *lines, body=value)
     return response.status, response.json.get("revision") or response.json.get("receipt") or response.json["code"]
 
@@ -229,12 +239,14 @@ async def put_once(
 async def test_idempotency_keys_are_scoped_to_their_user(node: AuthHttpFixture) -> None:
     line = "Idempotency-Key: order-66"
     node.change(USER_GRANT, "nobody", "write")
+
     first = await put_once(node, "r-write", b"mine", line)
     other = await put_once(node, "nobody", b"theirs", line)
     assert (first[0], other[0], other[1]) == (200, 200, first[1] + 1)
     assert await put_once(node, "r-write", b"mine", line) == first
     assert await put_once(node, "nobody", b"theirs", line) == other
     assert await put_once(node, "nobody", b"mine", line) == (409, "idempotency_conflict")
+
     # The same holds at level ONE, and for batches, transactions, range deletes and leases.
     one = "/v1/kv/a/9?level=one"
     responses = [
@@ -242,6 +254,7 @@ async def test_idempotency_keys_are_scoped_to_their_user(node: AuthHttpFixture) 
     ]
     assert [status for status, _ in responses] == [202, 202]
     assert responses[0][1] != responses[1][1]
+
     node.change(ROLE_GRANT, "write", DELETE | LEASE, b"a/", prefix_end(b"a/"))
     for target, method, bodies in (
         (
@@ -265,8 +278,10 @@ async def test_backup_stream_is_closed_when_permission_is_lost(node: AuthHttpFix
     node.store.gate = asyncio.Event()
     pending = asyncio.ensure_future(node.request_as("r-admin", "GET", "/v1/snapshot"))
     await eventually(lambda: ("backup",) in [call[:1] for call in node.store.calls])
+
     node.change(USER_REVOKE, "r-admin", "admin")
     node.store.gate.set()
+
     assert (await pending).status == 403
     assert [backup.open for backup in node.store.backups] == [False]
 
@@ -285,14 +300,17 @@ async def test_sessions_belong_to_their_user(node: AuthHttpFixture) -> None:
     session = (await node.request_as("r-write", "POST", "/v1/sessions")).json["session"]
     first = await put_once(node, "r-write", b"v", f"KV-Session: {session}/1/1")
     assert first[0] == 200
+
     # Another user who raised the floor or used a sequence number would make the owner lose writes.
     assert await put_once(node, "nobody", b"v", f"KV-Session: {session}/9/9") == (403, "forbidden")
     ops = json_body(ops=[{"op": "put", "key": "a/8", "value": "x", "sequence": 2}], session=session, floor=2)
     assert (await node.request_as("nobody", "POST", "/v1/batch", body=ops)).status == 403
     assert (await node.request_as("nobody", "DELETE", f"/v1/sessions/{session}")).status == 403
+
     assert await put_once(node, "r-write", b"v", f"KV-Session: {session}/1/1") == first
     assert (await node.request_as("r-write", "DELETE", f"/v1/sessions/{session}")).status == 200
     assert await put_once(node, "r-write", b"v", f"KV-Session: {session}/2/1") == (409, "idempotency_expired")
+
     session = (await node.request_as("r-write", "POST", "/v1/sessions")).json["session"]
     assert (await node.request_as("r-admin", "DELETE", f"/v1/sessions/{session}")).status == 200
 
@@ -301,26 +319,25 @@ async def test_idempotency_keys_are_shared_until_all_members_are_upgraded(
     node: AuthHttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Idempotency keys are still recognized if they were used before the upgrade, or before auth was enabled."""
-    older = {"older": True}
+    has_older_member = True
     apply = node.store.apply_submitted
 
     def refuse_if_older(op: Any) -> Any:
-        if older["older"] and required_level(op) >= USER_SCOPES:
+        if has_older_member and required_level(op) >= USER_SCOPES:
             raise UpgradeIncomplete("n2 must be upgraded")
         return apply(op)
 
     monkeypatch.setattr(node.store, "apply_submitted", refuse_if_older)
-    named, batch = (
-        "Idempotency-Key: before",
-        json_body(ops=[{"op": "put", "key": "a/8", "value": "x", "idempotency_key": "b"}]),
-    )
+    named = "Idempotency-Key: before"
+    batch = json_body(ops=[{"op": "put", "key": "a/8", "value": "x", "idempotency_key": "b"}])
     session = (await node.request_as("r-write", "POST", "/v1/sessions")).json["session"]
     written = [
         (await put_once(node, "r-write", b"v", named)),
         (await put_once(node, "r-write", b"v", f"KV-Session: {session}/1/1")),
         (await node.request_as("r-write", "POST", "/v1/batch", body=batch)).body,
     ]
-    older["older"] = False
+
+    has_older_member = False
     assert written == [
         (await put_once(node, "r-write", b"v", named)),
         (await put_once(node, "r-write", b"v", f"KV-Session: {session}/1/1")),
@@ -346,11 +363,11 @@ async def test_invalid_token_is_refused(node: AuthHttpFixture) -> None:
 
 
 async def test_token_signed_with_a_discarded_key_is_invalid(node: AuthHttpFixture) -> None:
-    line = f"Authorization: Bearer {node.token('root')}"
-    assert (await node.request("POST", "/v1/auth/keys", line, body=json_body())).status == 200
-    assert (await node.request("GET", "/v1/kv/a/1", line)).status == 200
-    assert (await node.request("POST", "/v1/auth/keys", line, body=json_body(forget=True))).status == 200
-    assert (await node.request("GET", "/v1/kv/a/1", line)).status == 401
+    authorization = f"Authorization: Bearer {node.token('root')}"
+    assert (await node.request("POST", "/v1/auth/keys", authorization, body=json_body())).status == 200
+    assert (await node.request("GET", "/v1/kv/a/1", authorization)).status == 200
+    assert (await node.request("POST", "/v1/auth/keys", authorization, body=json_body(forget=True))).status == 200
+    assert (await node.request("GET", "/v1/kv/a/1", authorization)).status == 401
 
 
 async def test_watch_ends_when_its_user_loses_permission(node: AuthHttpFixture) -> None:
@@ -358,10 +375,13 @@ async def test_watch_ends_when_its_user_loses_permission(node: AuthHttpFixture) 
     line = f"Authorization: Bearer {node.token('r-watch')}"
     await conn.send(f"GET /v1/watch?prefix=a/ HTTP/1.1\r\nHost: x\r\n{line}\r\n\r\n".encode())
     await conn.reader.readuntil(b"\n\n")
+
     assert (await node.request_as("r-write", "PUT", "/v1/kv/a/7", body=b"seen")).status == 200
     await conn.reader.readuntil(b"event: put")
+
     node.change(USER_REVOKE, "r-watch", "watch")
     assert (await node.request_as("r-write", "PUT", "/v1/kv/a/8", body=b"unseen")).status == 200
+
     rest = await asyncio.wait_for(conn.reader.readuntil(b"0\r\n\r\n"), 3)
     assert b"event: closed" in rest
     assert b"a/8" not in rest
@@ -373,9 +393,11 @@ async def test_watch_ends_when_its_token_signing_key_is_discarded(node: AuthHttp
     line = f"Authorization: Bearer {node.token('r-watch')}"
     await conn.send(f"GET /v1/watch?prefix=a/ HTTP/1.1\r\nHost: x\r\n{line}\r\n\r\n".encode())
     await conn.reader.readuntil(b"\n\n")
+
     node.change(KEY_ADD, bytes(range(32)), 0)  # tokens signed with the previous key stay valid
     assert (await node.request_as("r-write", "PUT", "/v1/kv/a/7", body=b"seen")).status == 200
     await conn.reader.readuntil(b"event: put")
+
     node.change(KEY_ADD, bytes(range(1, 33)), 1)
     rest = await asyncio.wait_for(conn.reader.readuntil(b"0\r\n\r\n"), 3)
     assert b"event: closed" in rest
@@ -383,7 +405,10 @@ async def test_watch_ends_when_its_token_signing_key_is_discarded(node: AuthHttp
 
 @pytest.mark.parametrize(
     ("change", "expected_code"),
-    [((USER_REVOKE, "r-lease", "lease"), b'"forbidden"'), ((KEY_ADD, bytes(range(32)), 1), b'"unauthenticated"')],
+    [
+        pytest.param((USER_REVOKE, "r-lease", "lease"), b'"forbidden"', id="role revoked"),
+        pytest.param((KEY_ADD, bytes(range(32)), 1), b'"unauthenticated"', id="signing key discarded"),
+    ],
 )
 async def test_idle_keepalive_stream_ends_immediately_when_access_is_lost(
     node: AuthHttpFixture, change: tuple[Any, ...], expected_code: bytes
@@ -395,9 +420,11 @@ async def test_idle_keepalive_stream_ends_immediately_when_access_is_lost(
     )
     await conn.send(b'b\r\n{"ids":[1]}\r\n1\r\n\n\r\n')
     await conn.reader.readuntil(b'"gone":[1]}')
+
     node.change(USER_GRANT, "r-lease", "read")  # the stream continues while it is still permitted
     await conn.send(b'b\r\n{"ids":[2]}\r\n1\r\n\n\r\n')
     await conn.reader.readuntil(b'"gone":[2]}')
+
     node.change(*change)
     assert expected_code in await asyncio.wait_for(conn.reader.readuntil(b"0\r\n\r\n"), 3)
 
@@ -412,6 +439,7 @@ async def test_keepalive_stream_ends_when_its_token_expires(
         f"POST /v1/leases/keepalive HTTP/1.1\r\nHost: x\r\n{head}Transfer-Encoding: chunked\r\n\r\n".encode()
     )
     await conn.reader.readuntil(b"\r\n\r\n")
+
     monkeypatch.setattr(node.gate, "now_s", lambda: 1e12)
     assert b"has expired" in await asyncio.wait_for(conn.reader.readuntil(b"0\r\n\r\n"), 3)
 
@@ -426,6 +454,7 @@ async def test_keepalive_stream_ends_when_permission_is_revoked(node: AuthHttpFi
     line = json.dumps({"ids": [lease]}).encode() + b"\n"
     await conn.send(b"%x\r\n%b\r\n" % (len(line), line))
     await conn.reader.readuntil(b'"gone":[]')
+
     node.change(USER_REVOKE, "r-lease", "lease")
     await conn.send(b"%x\r\n%b\r\n" % (len(line), line))
     rest = await asyncio.wait_for(conn.reader.readuntil(b"0\r\n\r\n"), 3)
@@ -439,12 +468,14 @@ async def test_lease_lists_only_readable_keys_and_revoking_that_of_another_user_
     node.change(ROLE_GRANT, "leaser", LEASE | READ | WRITE | DELETE, b"a/", b"a0")
     node.change(USER_ADD, "leaser", b"")
     node.change(USER_GRANT, "leaser", "leaser")
+
     lease = (await node.request_as("root", "POST", "/v1/leases", body=json_body(ttl_seconds=30))).json["id"]
     assert (await node.request_as("leaser", "PUT", f"/v1/kv/a/3?lease={lease}", body=b"x")).status == 200
     assert (await node.request_as("root", "PUT", f"/v1/kv/b/3?lease={lease}", body=b"x")).status == 200
-    assert [each["key"] for each in (await node.request_as("leaser", "GET", f"/v1/leases/{lease}")).json["keys"]] == [
-        "a/3"
-    ]
+
+    visible = (await node.request_as("leaser", "GET", f"/v1/leases/{lease}")).json["keys"]
+    assert [each["key"] for each in visible] == ["a/3"]
+
     refused = await node.request_as("leaser", "DELETE", f"/v1/leases/{lease}")
     assert refused.status == 403
     assert "b/3" not in refused.json["detail"]
@@ -456,8 +487,10 @@ async def test_write_authorized_before_a_revocation_is_checked_again(node: AuthH
     node.store.gate = asyncio.Event()
     writing = asyncio.create_task(node.request_as("r-write", "PUT", "/v1/kv/a/late", body=b"x"))
     await node.store.entered.wait()
+
     node.change(USER_REVOKE, "r-write", "write")
     node.store.gate.set()
+
     response = await writing
     assert (response.status, response.json["outcome"]) == (403, "not_applied")
     assert b"a/late" not in node.store.records
@@ -467,8 +500,10 @@ async def test_still_permitted_write_survives_a_concurrent_auth_change(node: Aut
     node.store.gate = asyncio.Event()
     writing = asyncio.create_task(node.request_as("r-write", "PUT", "/v1/kv/a/late", body=b"x"))
     await node.store.entered.wait()
+
     node.change(USER_REVOKE, "r-read", "read")
     node.store.gate.set()
+
     assert (await writing).status == 200
     assert node.store.records[b"a/late"].version == 1
 
@@ -477,8 +512,10 @@ async def test_read_authorized_before_a_revocation_returns_no_data(node: AuthHtt
     node.store.gate = asyncio.Event()
     reading = asyncio.create_task(node.request_as("r-read", "GET", "/v1/kv/a/1"))
     await node.store.entered.wait()
+
     node.change(USER_REVOKE, "r-read", "read")
     node.store.gate.set()
+
     assert (await reading).status == 403
 
 
@@ -488,11 +525,14 @@ async def test_anonymous_write_racing_auth_enable_is_not_applied() -> None:
     node.store.gate = asyncio.Event()
     writing = asyncio.create_task(node.request("PUT", "/v1/kv/a", body=b"x"))
     await node.store.entered.wait()
+
     assert node.store.apply(commands.auth(AUTH_ENABLE, SIGNING_KEY, ROOT_PASSWORD_RECORD)).status == 0
     node.store.gate.set()
+
     response = await writing
     assert (response.status, response.json["code"], response.json["retry_safe"]) == (503, "auth_changed", True)
     assert not node.store.records
+
     for conn in node.connections:
         conn.writer.close()
     await node.server.close()
@@ -515,13 +555,16 @@ async def test_anonymous_read_racing_auth_enable_returns_no_data() -> None:
         node.store.gate = asyncio.Event()
         reading = asyncio.create_task(node.request(method, target, body=data))
         await node.store.entered.wait()
+
         assert node.store.apply(commands.auth(AUTH_ENABLE, SIGNING_KEY, ROOT_PASSWORD_RECORD)).status == 0
         node.store.gate.set()
+
         response = await reading
         assert (response.status, response.json["code"]) == (503, "auth_changed"), target
         assert response.json["outcome"] == (None if method == "GET" else "unknown")
         assert b"MARKER" not in response.body
         assert not [backup for backup in node.store.backups if backup.open]
+
         for conn in node.connections:
             conn.writer.close()
         await node.server.close()
@@ -533,9 +576,11 @@ async def test_anonymous_streams_end_when_auth_is_enabled() -> None:
     conn = await node.connect()
     await conn.send(b"GET /v1/watch?prefix= HTTP/1.1\r\nHost: x\r\n\r\n")
     await conn.reader.readuntil(b"\n\n")
+
     assert node.store.apply(commands.auth(AUTH_ENABLE, SIGNING_KEY, ROOT_PASSWORD_RECORD)).status == 0
     op = commands.checked(commands.put(b"secret", b"x"), node.store.auth.revision)
     assert node.store.apply(op).status == 0
+
     assert b"secret" not in await asyncio.wait_for(conn.reader.read(), 8)
     conn.writer.close()
     await node.server.close()
@@ -552,17 +597,21 @@ async def test_enabling_needs_root_password_and_disabling_needs_admin() -> None:
         "user": None,
         "roles": [],
     }
+
     assert (await node.request("POST", "/v1/auth/enable", body=json_body(password="short"))).status == 400
     assert (await node.request("POST", "/v1/auth/enable", body=json_body(password=ROOT_PASSWORD))).status == 200
     assert (await node.request("GET", "/v1/kv/a")).status == 401
     for path in sorted(OPEN_ROUTES - {"/v1/auth/token"}):
         assert (await node.request("GET", path.replace("{file}", "app.js"))).status == 200
+
     login = json_body(user="root", password=ROOT_PASSWORD)
-    line = "Authorization: Bearer " + (await node.request("POST", "/v1/auth/token", body=login)).json["token"]
-    assert (await node.request("GET", "/v1/auth", line)).json["user"] == "root"
-    assert (await node.request("DELETE", "/v1/auth/users/root", line)).json["code"] == "auth_refused"
-    assert (await node.request("POST", "/v1/auth/disable", line)).status == 200
+    authorization = "Authorization: Bearer " + (await node.request("POST", "/v1/auth/token", body=login)).json["token"]
+    assert (await node.request("GET", "/v1/auth", authorization)).json["user"] == "root"
+    assert (await node.request("DELETE", "/v1/auth/users/root", authorization)).json["code"] == "auth_refused"
+
+    assert (await node.request("POST", "/v1/auth/disable", authorization)).status == 200
     assert (await node.request("GET", "/v1/kv/a")).status == 404
+
     for conn in node.connections:
         conn.writer.close()
     await node.server.close()
@@ -578,10 +627,14 @@ async def test_metrics_can_require_authentication(node: AuthHttpFixture) -> None
 async def test_lease_revoke_repeated_with_idempotency_key_gets_the_first_response(node: AuthHttpFixture) -> None:
     lease = (await node.request_as("root", "POST", "/v1/leases", body=json_body(ttl_seconds=30))).json["id"]
     await node.request_as("root", "PUT", f"/v1/kv/a/leased?lease={lease}", body=b"x")
+
     first, again = [
         await node.request_as("root", "DELETE", f"/v1/leases/{lease}", "Idempotency-Key: once") for _ in range(2)
     ]
+
     assert (first.status, first.json) == (200, {"id": lease, "deleted": 1})
     assert (again.status, again.json) == (200, first.json)
-    for name in ((), ("Idempotency-Key: another",)):
-        assert (await node.request_as("root", "DELETE", f"/v1/leases/{lease}", *name)).json["code"] == "lease_not_found"
+    for lines in ((), ("Idempotency-Key: another",)):
+        assert (await node.request_as("root", "DELETE", f"/v1/leases/{lease}", *lines)).json[
+            "code"
+        ] == "lease_not_found"

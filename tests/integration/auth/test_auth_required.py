@@ -65,6 +65,7 @@ async def test_no_protocol_admits_a_client_before_or_after_the_first_election(st
         ("http", http_request("POST", "/v1/auth/enable", '{"password": "of an intruder"}')),
         ("etcd", http_request("POST", "/v3/cluster/member/list", "{}")),
     ]
+
     for protocol, request in [*requests, ("http", http_request("GET", "/readyz"))]:
         assert b" 503 " in await exchange(first, protocol, request), request
     for command in (b"INFO\r\n", b"AUTH root wrong-password\r\n"):
@@ -85,9 +86,11 @@ async def test_auth_disabled_by_an_administrator_stays_disabled_after_restart(st
     server = await start("n1")
     async with client_of(server, user="root", password=PASSWORD) as root:
         revision = await root.disable_auth()
+
     await server.close()
     server = await start("n1")
     await eventually(lambda: server._node.ready() is None)
+
     async with client_of(server) as anonymous:
         await anonymous.put("k", "v")
         assert (await anonymous.auth_status())["auth_revision"] == revision
@@ -102,9 +105,9 @@ async def test_short_password_aborts_startup(start: Start, tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"auth_required": True}, "root could not log in"),
-        ({"initial_users": "a"}, "no effect without auth_required"),
-        ({"auth_required": True, "initial_users": "a b"}, "not the name of a user"),
+        pytest.param({"auth_required": True}, "root could not log in", id="no root password"),
+        pytest.param({"initial_users": "a"}, "no effect without auth_required", id="users without auth"),
+        pytest.param({"auth_required": True, "initial_users": "a b"}, "not the name of a user", id="invalid user"),
     ],
 )
 def test_settings_that_would_lock_root_out_or_do_nothing_are_refused(settings: dict[str, object], message: str) -> None:

@@ -41,7 +41,8 @@ class AuditedNode(AuthHttpFixture):
 
     def __init__(self, kinds):
         super().__init__()
-        self.audit, self.token_clock = RecordedAudit(kinds), FakeClock()
+        self.audit = RecordedAudit(kinds)
+        self.token_clock = FakeClock()
         self.gate = Authenticator(self.store, audit=self.audit, clock=self.token_clock)
         self.server = HttpServer(self.store, Metrics(), listen=LISTEN, gate=self.gate, drain_s=0)
         self.add_user("app", "app", ["read", "write", "delete"], b"a/")
@@ -51,9 +52,11 @@ class AuditedNode(AuthHttpFixture):
 
 
 async def http_decisions(kinds):
-    node, responses = AuditedNode(kinds), []
+    node = AuditedNode(kinds)
+    responses = []
     await node.server.start()
     connection = await node.connect()
+
     usual = ["Accept: application/json", "KV-Stamp: 0.0.n1.0"]
     headers = ([], usual, [*usual, "Idempotency-Key: once"], ["KV-Stamp: invalid"])
     cases = itertools.product(node.tokens, ("a%2F1", "b%2F1", "a%2F%zz"), headers, ("PUT", "GET", "DELETE"))
@@ -62,6 +65,7 @@ async def http_decisions(kinds):
         reply = await connection.request(method, f"/v1/kv/{key}", *lines, *authorization)
         body = re.sub(rb'"(request_id|stamp)":"[^"]*"', b"", reply.body)
         responses.append((reply.status, sorted(reply.headers), body))
+
     connection.writer.close()
     await node.server.close()
     assert {status for status, _, _ in responses} >= {200, 400, 401, 403}
@@ -78,13 +82,16 @@ async def test_http_paths_agree(kinds, monkeypatch):
 async def test_expired_token_does_not_advance_the_clock():
     node = AuditedNode(AUDIT_KINDS)
     await node.server.start()
-    connection, authorization = await node.connect(), f"Authorization: Bearer {node.token('app')}"
+    connection = await node.connect()
+    authorization = f"Authorization: Bearer {node.token('app')}"
     assert (await connection.request("GET", "/v1/kv/a/1", authorization)).status == 200
+
     ms, counter, _, _ = node.store.stamp()
     for ahead, status in ((1, 200), (2, 401)):
         reply = await connection.request("GET", "/v1/kv/a/1", authorization, f"KV-Stamp: {ms}.{counter + ahead}.n2.0")
         assert (reply.status, node.store.stamp().counter) == (status, counter + 1)
         node.token_clock.s += 600
+
     connection.writer.close()
     await node.server.close()
 
@@ -105,10 +112,12 @@ def grpc_requests(machine, key):
 
 
 async def grpc_decisions(kinds):
-    node, responses = AuditedNode(kinds), []
+    node = AuditedNode(kinds)
+    responses = []
     members = Members(FakeConsensus(), "the cluster", lambda: 0)
     server = EtcdServer(node.store, Metrics(), members=members, listen=LISTEN, gate=node.gate, drain_s=0)
     await server.start()
+
     async with channel("{}:{}".format(*server.address)) as connection:
         for token, key in itertools.product(node.tokens, (b"a/1", b"b/1", b"")):
             for method, request in grpc_requests(node.store.machine, key):
@@ -117,6 +126,7 @@ async def grpc_decisions(kinds):
                     responses.append(await call)
                 except grpc.aio.AioRpcError as error:
                     responses.append(error.details())
+
     await server.close()
     assert "etcdserver: permission denied" in responses
     return responses, node.audit.entries, node.gate.denied_total

@@ -15,7 +15,8 @@ from tests.support.servers.whole_nodes import configs_of, serving
 from tests.support.steady import PATIENCE_S, eventually
 from tests.support.store.machines import load
 
-OLD, NEW = "the old password", "the new password"
+OLD = "the old password"
+NEW = "the new password"
 
 
 @pytest.fixture
@@ -45,7 +46,8 @@ async def accepts(root, **credentials):
 
 def skip_time(server, monkeypatch, seconds):
     gate = server._protocols["http"]._authenticator
-    now_s, monotonic = gate.now_s, gate.monotonic
+    now_s = gate.now_s
+    monotonic = gate.monotonic
     monkeypatch.setattr(gate, "now_s", lambda: now_s() + seconds)
     monkeypatch.setattr(gate, "monotonic", lambda: monotonic() + seconds)
 
@@ -53,7 +55,7 @@ def skip_time(server, monkeypatch, seconds):
 @pytest.mark.parametrize("new", [NEW, None])
 async def test_repeated_rotation_does_not_revive_an_expired_password(server, root, monkeypatch, new):
     await root.set_password("app", new, keep_old=600)
-    skip_time(server, monkeypatch, 601)
+    skip_time(server, monkeypatch, seconds=601)
     await root.set_password("app", new, keep_old=600)
     assert not await accepts(root, user="app", password=OLD)
 
@@ -62,6 +64,7 @@ async def test_repeated_rotation_does_not_revive_an_expired_password(server, roo
 async def test_old_password_and_its_tokens_stay_valid_until_the_end(server, root, monkeypatch, end):
     before, _ = await root.get_token("app", OLD)
     assert not await accepts(root, user="app", password=NEW)
+
     for _ in range(2):
         await root.set_password("app", NEW, keep_old=600)
     during, _ = await root.get_token("app", OLD)
@@ -71,14 +74,16 @@ async def test_old_password_and_its_tokens_stay_valid_until_the_end(server, root
     assert load(server._node.machine.snapshot()).auth.users == server._node.auth.users
 
     if end == "time":
-        skip_time(server, monkeypatch, 601)
+        skip_time(server, monkeypatch, seconds=601)
     else:
         await root.set_password("app", NEW)
     assert [await accepts(root, **each) for each in credentials] == [False, False, False, True]
     assert "old_password_seconds" not in await root.user("app")
 
 
-@pytest.mark.parametrize("server", [{"listen_redis": "127.0.0.1:0", "listen_etcd": "127.0.0.1:0"}], indirect=True)
+@pytest.mark.parametrize(
+    "server", [{"listen_redis": "127.0.0.1:0", "listen_etcd": "127.0.0.1:0"}], indirect=True, ids=["all protocols"]
+)
 async def test_keep_old_option_applies_to_redis_and_etcd(server, root, monkeypatch, capsysbinary):
     kv = Kv(root.endpoints, monkeypatch, capsysbinary)
     monkeypatch.setenv("KV_TOKEN", (await root.get_token("root", "of the root"))[0])
@@ -86,6 +91,7 @@ async def test_keep_old_option_applies_to_redis_and_etcd(server, root, monkeypat
     await root.add_role("reader")
     await asyncio.to_thread(kv, "role", "grant", "reader", "read", "--prefix", "k")
     await root.grant_role("app", "reader")
+
     host, port = server._protocols["redis"].address
     async with (
         redis.asyncio.Redis(host=host, port=port, username="app", password=OLD, retry=None) as connected,
@@ -103,6 +109,7 @@ async def test_keep_old_option_applies_to_redis_and_etcd(server, root, monkeypat
 
         before = await etcd_token(OLD)
         assert await connected.get("k") is None
+
         await asyncio.to_thread(kv, "user", "passwd", "app", "--keep-old", "600")
         assert b"the old one ends in" in b"".join(kv.output)
         tokens = [before, await etcd_token(OLD), await etcd_token(NEW)]
@@ -110,7 +117,7 @@ async def test_keep_old_option_applies_to_redis_and_etcd(server, root, monkeypat
         assert [await other.auth(each, "app") for each in (OLD, NEW)] == [True] * 2
         assert await connected.get("k") is None
 
-        skip_time(server, monkeypatch, 601)
+        skip_time(server, monkeypatch, seconds=601)
         assert [await etcd_accepts(each) for each in tokens] == [False, False, True]
         assert await etcd_token(OLD) is None
         assert await other.get("k") is None
@@ -129,7 +136,7 @@ async def test_user_rotates_only_its_own_password_and_for_a_bounded_time(root):
             await app.set_password("app", NEW, keep_old=limits.OLD_PASSWORD_S_MAX + 1)
 
 
-@pytest.mark.parametrize("server", [{"feature_level_max": 8}], indirect=True)
+@pytest.mark.parametrize("server", [{"feature_level_max": 8}], indirect=True, ids=["level 8"])
 async def test_rotation_needs_its_feature_level(root):
     with pytest.raises(UpgradeIncomplete):
         await root.set_password("app", NEW, keep_old=600)
@@ -141,10 +148,12 @@ async def test_client_rereads_its_password_file_when_it_is_refused(root, tmp_pat
     url = root.endpoints[0].replace("http://", "kv://app@") + f"?password_file={file}"
     async with AsyncClient.from_url(url, timeout_s=PATIENCE_S) as app:
         await app.cluster()
+
         await root.set_password("app", NEW)
         file.unlink()
         with pytest.raises(Unauthenticated):
             await app.cluster()
+
         file.write_text(NEW)
         assert (await app.cluster()).node == "n1"
 
@@ -159,6 +168,7 @@ async def test_one_wrong_password_counts_once_and_different_ones_each(server, ro
 
     assert await errors_of([NEW] * (limits.LOGIN_ADDRESS_TRIES_MAX + 10)) == {Unauthenticated}
     assert await accepts(root, user="app", password=OLD)
+
     for number in range(limits.LOGIN_TRIES_MAX):
         assert await errors_of([NEW]) == await errors_of([f"wrong number {number}"]) == {Unauthenticated}
     assert await errors_of(["one too many"]) == {TooManyTries}

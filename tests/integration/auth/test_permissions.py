@@ -33,9 +33,11 @@ from tests.support.security.senders import (
 
 def grants_to_try(operation: Operation) -> Iterator[tuple[set[str], str]]:
     """(verbs, prefix) pairs: every kind of insufficient grant, and then an exactly sufficient one."""
-    needed, prefix = set(operation.needs.split()), "a/" if operation.prefix is None else operation.prefix
+    needed = set(operation.needs.split())
+    prefix = "a/" if operation.prefix is None else operation.prefix
     for verb in needed:
-        yield set(VERBS) - {verb, NAMES.get(PART_OF.get(VERBS[verb])), operation.instead}, ""
+        containing_verb = NAMES.get(PART_OF.get(VERBS[verb]))
+        yield set(VERBS) - {verb, containing_verb, operation.instead}, ""
     if needed:
         yield set(), ""
     if operation.prefix is not None:
@@ -57,15 +59,18 @@ async def test_request_needs_exactly_its_permissions_on_its_keys(
     operation: Operation, sent: Any, protocol: Any
 ) -> None:
     accounts = accounts_with_stream()
-    *lacking, enough = users = {f"u{number}": role for number, role in enumerate(grants_to_try(operation))}
+    users = {f"u{number}": role for number, role in enumerate(grants_to_try(operation))}
+    *lacking, enough = users
     for user, (verbs, prefix) in users.items():
         accounts.add_user(user, user, verbs, prefix.encode())
     before = accounts.store.records, accounts.store.auth.revision
+
     async with asyncio.timeout(20), protocol(accounts) as send:
         assert await send(sent, None) == UNAUTHENTICATED
         for user in lacking:
             assert await send(sent, accounts.token(user)) == FORBIDDEN, users[user]
         assert (accounts.store.records, accounts.store.auth.revision) == before
+
         assert await send(sent, accounts.token(enough)) == ALLOWED, users[enough]
         assert await send(sent, accounts.token("root")) == ALLOWED
     accounts.gate.close()
@@ -94,6 +99,7 @@ async def test_option_of_user_admit_allows_only_what_its_help_names(option, valu
     accounts = accounts_with_stream()
     ((verbs, prefix),) = grants_of(**{option: (value,)})
     accounts.add_user("app", "app", verb_names(verbs), prefix)
+
     async with protocol(accounts) as send:
         for operation in OPERATIONS:
             # An earlier operation may have deleted the key for which Observe waits.
@@ -118,6 +124,7 @@ def test_every_http_route_is_in_the_table() -> None:
     for route in ROUTES:
         assert route.permission.description
         assert (route.permission.of in ("open", "metrics")) == (route.path in OPEN_ROUTES)
+
     listed = {(request.method, request.route.path) for request in requests_of_kind(Http)}
     missing = {route.path for route in ROUTES if (route.method, route.path) not in listed} - OPEN_ROUTES
     # A batch is checked operation by operation: test_auth_http.py.
@@ -125,10 +132,10 @@ def test_every_http_route_is_in_the_table() -> None:
 
 
 def test_every_redis_command_is_in_the_table() -> None:
-    assert {command.name for command in COMMANDS if command.needs != "open"} == {
-        r.words[0] for r in requests_of_kind(Redis)
-    }
+    listed = {request.words[0] for request in requests_of_kind(Redis)}
+    assert {command.name for command in COMMANDS if command.needs != "open"} == listed
     assert {command.name for command in COMMANDS if command.needs == "open"} == {"AUTH", "HELLO", "QUIT", "RESET"}
+
     for command in COMMANDS:
         needs = command.needs.split()
         assert set(needs) <= BY_ITSELF | set(VERBS), command.name
@@ -139,5 +146,6 @@ def test_every_redis_command_is_in_the_table() -> None:
 
 
 def test_every_etcd_method_is_in_the_table() -> None:
-    unimplemented, open_to_all = {"Downgrade"}, {"Authenticate", "Check"}
+    unimplemented = {"Downgrade"}
+    open_to_all = {"Authenticate", "Check"}
     assert set(ETCD_METHODS) - {request.method for request in requests_of_kind(Etcd)} == unimplemented | open_to_all

@@ -60,6 +60,7 @@ async def check_client(endpoint, pki, token):
             for level in ("one", "quorum", "all"):
                 assert await client.get_text("app/client", level=level) == "value"
             await client.delete("app/client")
+
         with general_paths_used("_admit"):  # conditions and pending writes are checked, but need no task
             await client.put("app/client", "new", if_absent=True)
             await client.put("app/client", "pending", level="one")
@@ -77,7 +78,9 @@ async def check_kv(endpoint, pki, token):
 
 
 async def check_grpc(address, pki, token):
-    credentials, key, metadata = grpc.ssl_channel_credentials(pki.ca.read_bytes()), b"app/grpc", [("token", token)]
+    credentials = grpc.ssl_channel_credentials(pki.ca.read_bytes())
+    key = b"app/grpc"
+    metadata = [("token", token)]
     async with grpc.aio.secure_channel(address, credentials, [("grpc.enable_http_proxy", 0)]) as channel:
         stub = Stub(channel)
         with general_paths_used():
@@ -91,18 +94,22 @@ async def check_grpc(address, pki, token):
 async def test_usual_requests_take_the_fast_paths_and_are_audited_until_the_stop(tmp_path, monkeypatch):
     monkeypatch.setattr("kvstore.telemetry.audit._BATCH_S", 3_600)  # only the stop writes the entries
     monkeypatch.setattr("kvstore.limits.DISCOVERY_S_MIN", 3_600)  # no client reads the member list meanwhile
-    pki, log, password_file = Pki(tmp_path), tmp_path / "audit.log", tmp_path / "password"
+    pki = Pki(tmp_path)
+    log = tmp_path / "audit.log"
+    password_file = tmp_path / "password"
     password_file.touch(0o600)
     password_file.write_text(PASSWORD)
     cert, key = map(str, pki.node("n1"))
     settings = production_settings(audit_log=str(log)) | {"tls_cert": cert, "tls_key": key, "tls_ca": str(pki.ca)}
     configs = configs_of(tmp_path, ["n1"], listen_etcd="127.0.0.1:0", root_password_file=str(password_file), **settings)
+
     async with serving(*configs) as (server,):
         http, etcd = ("{}:{}".format(*server._protocols[name].address) for name in ("http", "etcd"))
         token = await add_restricted_user(f"https://{http}", pki)
         await check_client(f"https://{http}", pki, token)
         await check_kv(f"https://{http}", pki, token)
         await check_grpc(etcd, pki, token)
+
     entries = map(json.loads, log.read_text().splitlines())
     written = [entry["keys"][0] for entry in entries if entry["user"] == "app" and "keys" in entry]
     assert written == ["app/client"] * 5 + ["app/kv"] * 2 + ["app/grpc"] * 2

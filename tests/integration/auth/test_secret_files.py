@@ -8,7 +8,8 @@ from tests.support.cli.kv_command import Kv
 
 
 async def test_webhook_stores_the_secret_from_a_file(endpoint, tmp_path, monkeypatch, capsysbinary):
-    kv, file = Kv([endpoint], monkeypatch, capsysbinary), tmp_path / "secret"
+    kv = Kv([endpoint], monkeypatch, capsysbinary)
+    file = tmp_path / "secret"
     file.write_text("a secret in plain text!\n")
     await asyncio.to_thread(kv, "events", "webhook", "add", "hook", "shop", endpoint, "--secret-file", str(file))
     assert "a secret in plain text!" in await asyncio.to_thread(kv, "export")
