@@ -51,6 +51,7 @@ async def next_response(conn: HttpConnection) -> Any:
 async def test_responses_match_etcd(etcd: EtcdFixture) -> None:
     header = {"cluster_id": "1571697264543347383", "member_id": "13936761326271140605", "raft_term": "7"}
     assert await etcd.post("kv/range", key=b64("a")) == {"header": header | {"revision": "1"}}  # an empty etcd is at 1
+
     assert await put(etcd, "a") == {"header": header | {"revision": "2"}}
     record = {"key": b64("a"), "create_revision": "2", "mod_revision": "2", "version": "1", "value": b64("v")}
     assert await etcd.post("kv/range", key=b64("a")) == {
@@ -63,10 +64,19 @@ async def test_responses_match_etcd(etcd: EtcdFixture) -> None:
 @pytest.mark.parametrize(
     "members",
     [
-        {"range_end": "AA==", "sort_order": "DESCEND", "sort_target": "KEY", "keys_only": True},
-        {"rangeEnd": "AA==", "sortOrder": "DESCEND", "sortTarget": "KEY", "keysOnly": True},
-        {"range_end": "AA==", "sort_order": "2", "sort_target": None, "keys_only": True},
-        {"range_end": "AA==", "sort_order": 2, "sort_target": 0, "keys_only": True, "limit": "0", "novelty": [1]},
+        pytest.param(
+            {"range_end": "AA==", "sort_order": "DESCEND", "sort_target": "KEY", "keys_only": True}, id="snake case"
+        ),
+        pytest.param(
+            {"rangeEnd": "AA==", "sortOrder": "DESCEND", "sortTarget": "KEY", "keysOnly": True}, id="camel case"
+        ),
+        pytest.param(
+            {"range_end": "AA==", "sort_order": "2", "sort_target": None, "keys_only": True}, id="enum as digits"
+        ),
+        pytest.param(
+            {"range_end": "AA==", "sort_order": 2, "sort_target": 0, "keys_only": True, "limit": "0", "novelty": [1]},
+            id="enum as a number",
+        ),
     ],
 )
 async def test_both_field_name_styles_numeric_enums_and_unknown_fields_are_accepted(
@@ -131,6 +141,7 @@ async def test_internal_error_is_also_a_json_object(etcd: EtcdFixture) -> None:
     reply = await etcd.request("POST", "/v3/kv/put", body=b'{"key":"YQ=="}')
     assert (reply.status, reply.json["code"]) == (500, 13)
     assert "fault" not in reply.json["error"]
+
     reply = await etcd.request("POST", "/v3/lease/keepalive", body=b'{"ID":"1152921504606846977"}')
     assert (reply.status, reply.json["error"]["grpc_code"], reply.json["error"]["http_code"]) == (500, 13, 500)
 
@@ -138,8 +149,8 @@ async def test_internal_error_is_also_a_json_object(etcd: EtcdFixture) -> None:
 @pytest.mark.parametrize(
     ("error", "status", "text"),
     [
-        (NoQuorum("1 of 3"), 503, "etcdserver: no leader"),
-        (DeadlineExceeded("no response in time"), 503, "etcdserver: request timed out"),
+        pytest.param(NoQuorum("1 of 3"), 503, "etcdserver: no leader", id="no quorum"),
+        pytest.param(DeadlineExceeded("no response in time"), 503, "etcdserver: request timed out", id="timeout"),
     ],
 )
 async def test_loss_of_quorum_sends_clients_to_the_next_node(
@@ -155,6 +166,7 @@ async def test_connection_is_reused_and_closed_on_invalid_request_headers(etcd: 
     conn = await etcd.connect()
     for _ in range(2):
         assert (await conn.request("POST", "/v3/kv/range", body=b'{"key":"YQ=="}')).status == 200
+
     await conn.send(b"nonsense\r\n\r\n")
     reply: Reply = await conn.reply()
     assert (reply.status, reply.json["code"]) == (400, 3)
@@ -175,6 +187,7 @@ async def test_metrics_have_the_names_that_etcd_dashboards_query(etcd: EtcdFixtu
     etcd.metrics.watch("kv_raft_leader_changes_total", lambda: 3)
     await put(etcd, "k")
     await put(etcd, "")
+
     lines = (await etcd.request("GET", "/metrics")).body.decode().splitlines()
     labels = 'grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"'
     assert {
@@ -193,6 +206,7 @@ async def test_private_metrics_require_authentication(etcd: EtcdFixture) -> None
     await etcd.post("auth/user/add", name="root", password="a long password")
     await etcd.post("auth/enable")
     assert (await etcd.request("GET", "/metrics")).status == 200
+
     etcd.server.services.gate.metrics_private = True
     assert (await etcd.request("GET", "/metrics")).json["error"] == "etcdserver: user name is empty"
     token = (await etcd.post("auth/authenticate", name="root", password="a long password"))["token"]
@@ -218,6 +232,7 @@ async def test_a_client_that_connects_while_the_node_starts_is_served() -> None:
     assert listen_early(*listening.getsockname()) is None  # the server reports that the address is in use
     reader, writer = await asyncio.open_connection(*listening.getsockname())
     writer.write(b"GET /version HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+
     node = EtcdFixture()
     await node.server.start(listening)
     try:
@@ -232,6 +247,7 @@ async def test_version_and_health_are_served(etcd: EtcdFixture) -> None:
     assert tuple(map(int, version["etcdserver"].split("."))) >= (3, 5, 13)
     assert version["etcdcluster"] == "3.5.0"
     assert (await etcd.request("GET", "/health")).json == {"health": "true", "reason": ""}
+
     etcd.store.not_ready = "no leader is known"
     reply = await etcd.request("GET", "/health")
     assert (reply.status, reply.json["health"]) == (503, "false")
@@ -243,6 +259,7 @@ async def test_node_without_a_leader_is_live_but_not_ready(etcd: EtcdFixture) ->
         return reply.status, reply.body
 
     assert await probe("/readyz") == await probe("/livez") == (200, b"ok\n")
+
     etcd.store.not_ready = "no leader is known"
     assert await probe("/livez?verbose") == (200, b"[+]serializable_read ok\nok\n")
     assert await probe("/readyz/linearizable_read") == (503, b"[-]linearizable_read failed: no leader is known\n")
@@ -256,13 +273,15 @@ async def test_node_without_a_leader_is_live_but_not_ready(etcd: EtcdFixture) ->
 async def test_reads_at_past_future_and_compacted_revisions(etcd: EtcdFixture) -> None:
     for value in "123":
         await put(etcd, "a", value)
+
     read = await etcd.post("kv/range", key=b64("a"), revision=3)
     assert (read["kvs"][0]["value"], read["header"]["revision"]) == (b64("2"), "4")
     assert (await etcd.post("kv/range", key=b64("a"), revision="9"))["error"].endswith("is a future revision")
-    two = {"key": b64("a"), "range_end": b64("b"), "revision": 2}
-    assert (await etcd.post("kv/range", **two))["kvs"][0]["value"] == b64("1")
+    at_revision_2 = {"key": b64("a"), "range_end": b64("b"), "revision": 2}
+    assert (await etcd.post("kv/range", **at_revision_2))["kvs"][0]["value"] == b64("1")
+
     assert "error" not in await etcd.post("kv/compaction", revision="3")
-    assert (await etcd.post("kv/range", **two))["error"].endswith("required revision has been compacted")
+    assert (await etcd.post("kv/range", **at_revision_2))["error"].endswith("required revision has been compacted")
     assert (await etcd.post("kv/range", key=b64("a"), revision=3))["kvs"][0]["value"] == b64("2")
     for path, request in (("kv/range", {"key": b64("a"), "revision": 2}), ("kv/compaction", {"revision": 3})):
         assert (await etcd.post(path, **request))["error"].endswith("required revision has been compacted")
@@ -285,6 +304,7 @@ async def test_ranges_are_sorted_filtered_limited_and_counted(etcd: EtcdFixture)
     assert await keys(sort_target="VALUE", sort_order="DESCEND", limit=1) == ("a", True, "3")
     assert await keys(min_mod_revision=4, max_create_revision=3) == ("a", False, "3")
     assert await keys(count_only=True) == ("", False, "3")
+
     empty = await etcd.post("kv/range", key=b64("b"), range_end=b64("a"))
     assert "kvs" not in empty
     assert "count" not in empty
@@ -294,9 +314,11 @@ async def test_put_returns_the_previous_value_and_honours_ignore_options(etcd: E
     lease = (await etcd.post("lease/grant", TTL=60))["ID"]
     assert "prev_kv" not in await put(etcd, "a", "1", lease=lease, prev_kv=True)
     assert (await put(etcd, "a", "2", ignore_lease=True, prev_kv=True))["prev_kv"]["value"] == b64("1")
+
     await etcd.post("kv/put", key=b64("a"), ignore_value=True)
     (record,) = (await etcd.post("kv/range", key=b64("a")))["kvs"]
     assert (record["value"], record["version"], "lease" in record) == (b64("2"), "3", False)
+
     for option in ("ignore_value", "ignore_lease"):
         refused = await etcd.post("kv/put", key=b64("absent"), **{option: True})
         assert refused["error"] == "etcdserver: key not found"
@@ -306,9 +328,11 @@ async def test_put_returns_the_previous_value_and_honours_ignore_options(etcd: E
 async def test_delete_returns_the_number_of_deleted_keys(etcd: EtcdFixture) -> None:
     for key in ("a", "b", "c"):
         await put(etcd, key)
+
     gone = await etcd.post("kv/deleterange", key=b64("a"), range_end=b64("c"), prev_kv=True)
     assert (gone["deleted"], [kv["key"] for kv in gone["prev_kvs"]]) == ("2", [b64("a"), b64("b")])
     assert gone["header"]["revision"] == "5"
+
     # Nothing was deleted: no count, and no new revision.
     assert await etcd.post("kv/deleterange", key=b64("a")) == {"header": gone["header"]}
 
@@ -317,6 +341,7 @@ async def test_oversized_request_is_refused_with_the_expected_text(etcd: EtcdFix
     too_large = "etcdserver: request is too large"
     assert (await put(etcd, "k" * 4097))["error"] == too_large
     assert (await put(etcd, "k", "v" * ((3 << 19) + 1)))["error"] == too_large
+
     assert "error" not in await put(etcd, "k" * 4096)
     assert (await etcd.post("kv/range", key=b64("k" * 4096)))["count"] == "1"
     assert (await etcd.post("kv/deleterange", key=b64("k" * 4096), prev_kv=True))["deleted"] == "1"
@@ -328,6 +353,7 @@ async def test_oversized_request_is_refused_with_the_expected_text(etcd: EtcdFix
 async def test_lease_id_has_sixteen_digits_and_lost_lease_is_no_error(etcd: EtcdFixture) -> None:
     granted = await etcd.post("lease/grant", TTL=1)
     assert (f"{int(granted['ID']):x}", granted["TTL"]) == ("1000000000000001", "2")
+
     await put(etcd, "a", lease=granted["ID"])
     (record,) = (await etcd.post("kv/range", key=b64("a")))["kvs"]
     assert record["lease"] == granted["ID"]
@@ -335,12 +361,14 @@ async def test_lease_id_has_sixteen_digits_and_lost_lease_is_no_error(etcd: Etcd
     assert (left["grantedTTL"], left["keys"]) == ("2", [b64("a")])
     assert (await etcd.post("lease/leases"))["leases"] == [{"ID": granted["ID"]}]
     assert (await etcd.post("lease/keepalive", ID=granted["ID"]))["result"]["TTL"] == "2"
+
     assert "error" not in await etcd.post("kv/lease/revoke", ID=granted["ID"])
     assert "kvs" not in await etcd.post("kv/range", key=b64("a"))
     assert "TTL" not in (await etcd.post("lease/keepalive", ID=granted["ID"]))["result"]
     assert (await etcd.post("lease/timetolive", ID=granted["ID"]))["TTL"] == "-1"
     assert (await put(etcd, "a", lease=granted["ID"]))["error"] == "etcdserver: requested lease not found"
     assert (await put(etcd, "a", lease="7"))["error"] == "etcdserver: requested lease not found"
+
     assert (await etcd.post("lease/grant", TTL=9_000_000_001))["error"] == "etcdserver: too large lease TTL"
     assert (await etcd.post("lease/grant", TTL=9, ID=7))["code"] == 12
 
@@ -352,10 +380,12 @@ async def test_watch_reports_changes_from_a_revision_with_previous_values(etcd: 
     await put(etcd, "a", "1")
     await put(etcd, "b", "1")
     await put(etcd, "a", "2")
+
     conn = await open_watch(etcd, key=b64("a"), start_revision="2", prev_kv=True)
     first, second = (await next_response(conn))["events"]
     assert (first["kv"]["mod_revision"], "prev_kv" in first) == ("2", False)
     assert (second["kv"]["mod_revision"], second["prev_kv"]["value"]) == ("4", b64("1"))
+
     await etcd.post("kv/deleterange", key=b64("a"))
     response = await next_response(conn)
     assert response["header"]["revision"] == "5"
@@ -370,19 +400,20 @@ async def test_range_watch_omits_keys_outside_the_range(etcd: EtcdFixture) -> No
         await put(etcd, key)
     await etcd.post("kv/deleterange", key=b64("ab"))
     await put(etcd, "ab", "end")
-    keys = []
-    while b64("end") not in keys:
-        keys += [
-            event["kv"]["key" if event["kv"]["value"] == b64("v") else "value"]
-            for event in (await next_response(conn))["events"]
-        ]
-    assert keys == [b64("ab"), b64("ac"), b64("end")]
+
+    seen = []
+    while b64("end") not in seen:
+        for event in (await next_response(conn))["events"]:
+            record = event["kv"]
+            seen.append(record["key"] if record["value"] == b64("v") else record["value"])
+    assert seen == [b64("ab"), b64("ac"), b64("end")]
 
 
 async def test_serializable_read_needs_no_majority(etcd: EtcdFixture) -> None:
     await put(etcd, "a")
     await put(etcd, "a", "2")
     etcd.store.calls.clear()
+
     for revision, value in ((0, "2"), (2, "v")):
         found = await etcd.post("kv/range", key=b64("a"), serializable=True, revision=revision)
         assert found["kvs"][0]["value"] == b64(value)
@@ -396,6 +427,7 @@ async def test_watch_from_now_begins_after_the_replay(etcd: EtcdFixture, monkeyp
 
     monkeypatch.setattr(etcd.store, "ready", lambda: "the node is catching up")
     monkeypatch.setattr(etcd.store, "view", finish_replay)
+
     conn = await open_watch(etcd, key=b64("a"))
     await put(etcd, "a", "new")
     (event,) = (await next_response(conn))["events"]
@@ -408,6 +440,7 @@ async def test_creating_a_watch_needs_no_majority(etcd: EtcdFixture) -> None:
     calls = [call[0] for call in etcd.store.calls]
     assert "ensure_fresh" not in calls
     assert ("watch", b"a", False, 2) in [call[:4] for call in etcd.store.calls]
+
     await put(etcd, "a", "2")
     assert (await next_response(conn))["events"][0]["kv"]["value"] == b64("2")
 
@@ -416,9 +449,11 @@ async def test_watch_can_start_at_the_reported_compact_revision(etcd: EtcdFixtur
     for key in ("a", "b", "a", "b"):
         await put(etcd, key)
     await etcd.post("kv/compaction", revision=4)
+
     conn = await open_watch(etcd, **ALL_KEYS, start_revision=2)
     ended = await next_response(conn)
     assert (ended["canceled"], ended["compact_revision"]) == (True, "4")
+
     conn = await open_watch(etcd, **ALL_KEYS, start_revision=ended["compact_revision"])
     assert [event["kv"]["mod_revision"] for event in (await next_response(conn))["events"]] == ["4"]
     assert [event["kv"]["mod_revision"] for event in (await next_response(conn))["events"]] == ["5"]
@@ -429,6 +464,7 @@ async def test_slow_watcher_receives_every_event(etcd: EtcdFixture, monkeypatch:
     conn = await open_watch(etcd, **ALL_KEYS)
     for number in range(20):  # without yielding to the reader, so its queue fills
         etcd.store.apply(commands.put(b"%d" % number, b""))
+
     seen: list[int] = []
     while len(seen) < 20:
         seen += [int(event["kv"]["mod_revision"]) for event in (await next_response(conn))["events"]]
@@ -439,11 +475,13 @@ async def test_slow_watcher_misses_no_compacted_delete(etcd: EtcdFixture, monkey
     monkeypatch.setattr("kvstore.limits.WATCH_QUEUE_CHANGES_MAX", 2)
     await put(etcd, "a")
     conn = await open_watch(etcd, **ALL_KEYS)
+
     for number in range(2):  # they fill the queue
         etcd.store.apply(commands.put(b"%d" % number, b""))
     deleted = etcd.store.revision + 1
     etcd.store.apply(commands.delete(b"a"))
     etcd.store.apply(commands.compact(deleted))
+
     assert len((await next_response(conn))["events"]) == 2
     events = (await next_response(conn))["events"]
     assert [(event.get("type"), event["kv"]) for event in events] == [
@@ -468,6 +506,7 @@ async def test_watch_from_the_compacted_revision_reports_all_its_changes(
     revision = (await etcd.post("kv/txn", success=requests))["header"]["revision"]
     await put(etcd, "b", "again")
     await etcd.post("kv/compaction", revision=revision)
+
     conn = await open_watch(etcd, key=b64("b"), range_end=b64("e"), start_revision=revision)
     events = (await next_response(conn))["events"]
     assert [(event.get("type", "PUT"), b64decode(event["kv"]["key"])) for event in events] == [
@@ -484,9 +523,11 @@ async def test_watch_is_cancelled_if_tombstones_of_its_start_are_lost(etcd: Etcd
     for key in "ab":
         await put(etcd, key)
     revision = int((await etcd.post("kv/deleterange", **ALL_KEYS))["header"]["revision"])
+
     conn = await open_watch(etcd, **ALL_KEYS, start_revision=revision)
     ended = await next_response(conn)
     assert (ended["canceled"], ended["compact_revision"]) == (True, str(revision + 1))
+
     conn = await open_watch(etcd, **ALL_KEYS, start_revision=ended["compact_revision"])
     await put(etcd, "c")
     assert (await next_response(conn))["events"][0]["kv"]["key"] == b64("c")
@@ -497,8 +538,10 @@ async def test_watch_ends_on_disconnect_and_fails_on_node_stop(etcd: EtcdFixture
     watches = etcd.store.watches
     assert watches is not None
     assert len(watches) == 1
+
     conn.writer.close()
     await eventually(lambda: len(watches) == 0)
+
     conn = await open_watch(etcd, key=b64("a"))
     await etcd.server.close()
     size = int(await conn.reader.readline(), 16)
@@ -511,21 +554,25 @@ async def test_cancelled_watch_with_unread_responses_leaks_no_task(etcd: EtcdFix
     for _ in range(3):
         await put(etcd, "a")
     await etcd.post("kv/compaction", revision=4)
+
     before = asyncio.all_tasks()
     stream = _Stream(etcd.server.services, Call("here"), was_admitted=True)
     await stream._create(WatchCreateRequest(key=b"a", start_revision=1))  # its "created" response is never read
     await asyncio.sleep(0.01)
     assert len(asyncio.all_tasks() - before) == 1
+
     stream.close()
     await eventually(lambda: asyncio.all_tasks() <= before)
 
 
 async def test_disconnected_election_observer_releases_its_watch(etcd: EtcdFixture) -> None:
-    conn, body = await etcd.connect(), json.dumps({"name": b64("nobody")}).encode()
+    conn = await etcd.connect()
+    body = json.dumps({"name": b64("nobody")}).encode()
     await conn.send(
         b"POST /v3/election/observe HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
     )
     await eventually(lambda: len(etcd.store.watches) == 1)
+
     conn.writer.close()
     await eventually(lambda: len(etcd.store.watches) == 0)
 
@@ -540,6 +587,7 @@ async def test_disconnected_members_keep_their_addresses(etcd: EtcdFixture) -> N
         assert [each.get("clientURLs") for each in members] == [[own], ["http://n2:2379"], None]
         assert [each.get("isLearner") for each in members] == [None, None, True]
         etcd.consensus.connected.clear()
+
     status = await etcd.post("maintenance/status")
     assert (status["leader"], status["raftTerm"], status["dbSize"]) == (members[0]["ID"], "7", "4096")
 
@@ -567,9 +615,12 @@ async def test_range_pages_count_against_the_memory_budget_until_sent(
     monkeypatch.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 1)
     for number in range(10):
         await put(etcd, f"k{number}", "v" * 100)
-    budget, request = etcd.server.budget, {"key": b64("k"), "range_end": b64("l")}
+
+    budget = etcd.server.budget
+    request = {"key": b64("k"), "range_end": b64("l")}
     assert len((await etcd.post("kv/range", **request))["kvs"]) == 10
     await eventually(lambda: budget.used == 0)
+
     budget.bytes_max = 500
     assert (await etcd.post("kv/range", **request))["error"] == "etcdserver: too many requests"
     assert (budget.used, budget.evictions["responses"]) == (0, 1)

@@ -44,9 +44,10 @@ async def test_errors_have_the_code_and_text_that_clients_expect(stub: Stub) -> 
         await stub.range(key=b"")
     assert raised.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert raised.value.details() == "etcdserver: key is not provided"
-    nothing = stub.channel.unary_unary("/etcdserverpb.KV/Née%")
+
+    unknown_method = stub.channel.unary_unary("/etcdserverpb.KV/Née%")
     with pytest.raises(grpc.aio.AioRpcError) as raised:
-        await nothing(b"")
+        await unknown_method(b"")
     assert raised.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
@@ -96,18 +97,21 @@ async def test_single_key_calls_match_the_gateway(etcd: EtcdFixture, stub: Stub)
     for key in (b"a", b"\xff" * 200):
         await stub.put(key, b"1", lease=lease)
         await stub.put(key, b"2", prev_kv=True)
-        short = await stub.range(key=key)
-        assert short == await stub.range(key=key, limit=7) == await stub.range(key=key, serializable=True)
-        assert short == await stub.range(key=key, range_end=key + b"\0")
-        assert short.count == len(short.kvs) == 1
-        assert (short.kvs[0].value, short.kvs[0].version, short.kvs[0].lease) == (b"2", 2, 0)
+        fast = await stub.range(key=key)
+        assert fast == await stub.range(key=key, limit=7) == await stub.range(key=key, serializable=True)
+        assert fast == await stub.range(key=key, range_end=key + b"\0")
+        assert fast.count == len(fast.kvs) == 1
+        assert (fast.kvs[0].value, fast.kvs[0].version, fast.kvs[0].lease) == (b"2", 2, 0)
+
     absent = await stub.range(key=b"absent")
     assert absent == await stub.range(key=b"absent", limit=7)
     assert absent.header.revision == 5
     assert 'kv_etcd_requests_total{code="OK",method="Range"} 10.0' in etcd.metrics.exposition("")[0].decode()
 
 
-@pytest.mark.parametrize("options", [{}, {"limit": 1}, {"serializable": True}, {"limit": 1, "serializable": True}])
+@pytest.mark.parametrize(
+    "options", [{}, {"limit": 1}, {"serializable": True}, {"limit": 1, "serializable": True}], ids=str
+)
 async def test_single_key_range_honours_further_fields(stub: Stub, options: dict[str, int]) -> None:
     await stub.put(b"a", b"1")
     assert (await stub.range(key=b"a", **options)).kvs[0].value == b"1"
@@ -120,12 +124,16 @@ async def test_single_key_calls_fail_like_the_gateway(etcd: EtcdFixture, stub: S
         await stub.put(b"a", lease=77)
     assert raised.value.code() is grpc.StatusCode.NOT_FOUND
     assert raised.value.details() == "etcdserver: requested lease not found"
-    for value in (bytes(1_600_000), b"1"):
-        etcd.store.fail = DeadlineExceeded("no majority in time") if len(value) == 1 else None
+
+    for value, failure, expected in (
+        (bytes(1_600_000), None, "request is too large"),
+        (b"1", DeadlineExceeded("no majority in time"), "request timed out"),
+    ):
+        etcd.store.fail = failure
         with pytest.raises(grpc.aio.AioRpcError) as raised:
             await stub.put(b"a", value)
-        expected = "request timed out" if len(value) == 1 else "request is too large"
         assert raised.value.details() == f"etcdserver: {expected}"
+
     with pytest.raises(grpc.aio.AioRpcError) as raised:
         await stub.range(key=b"a")
     assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
@@ -143,12 +151,15 @@ async def test_caller_is_authorized_by_its_roles(etcd: EtcdFixture, stub: Stub) 
     ):
         assert "error" not in await etcd.post(f"auth/{path}", **members), path
     token = (await etcd.post("auth/authenticate", name="alice", password="a long password"))["token"]
-    alice, invalid_token = (("token", token),), (("token", "nobody"),)
+    alice = (("token", token),)
+    invalid_token = (("token", "nobody"),)
+
     # A longer key takes the general path, with the same result.
     for key in (b"a", b"a" * 200):
         await stub.Put(rpc_pb2.PutRequest(key=b"mine/" + key, value=b"1"), metadata=alice)
         found = await stub.Range(rpc_pb2.RangeRequest(key=b"mine/" + key), metadata=alice)
         assert found.kvs[0].value == b"1"
+
         for message, metadata, code, details in (
             (rpc_pb2.RangeRequest(key=key), alice, grpc.StatusCode.PERMISSION_DENIED, "permission denied"),
             (rpc_pb2.PutRequest(key=key), alice, grpc.StatusCode.PERMISSION_DENIED, "permission denied"),
@@ -171,14 +182,18 @@ async def test_anonymous_read_racing_auth_enable_returns_no_data(etcd: EtcdFixtu
     The anonymous caller must then not see the result.
     """
     await stub.put(b"a")
-    etcd.store.gate, before = asyncio.Event(), len(etcd.store.calls)
+    etcd.store.gate = asyncio.Event()
+    before = len(etcd.store.calls)
     pending = asyncio.ensure_future(stub.range(key=b"a"))
     await eventually(lambda: len(etcd.store.calls) > before)
+
     etcd.server.services.gate.enabled = True
     etcd.store.gate.set()
+
     with pytest.raises(grpc.aio.AioRpcError) as raised:
         await pending
     assert raised.value.details() == "etcdserver: request timed out"
+
     with pytest.raises(grpc.aio.AioRpcError) as raised:
         await stub.range(key=b"a")
     assert raised.value.details() == "etcdserver: user name is empty"
@@ -204,9 +219,11 @@ async def test_call_waits_for_an_election_and_is_applied_once(etcd: EtcdFixture,
     ]
     await asyncio.wait(calls, timeout=0.1)
     assert not any(call.done() for call in calls)
+
     etcd.store.fail = None
     await asyncio.gather(*calls)
     assert {record.version for record in etcd.store.records.values()} == {1}
+
     etcd.store.fail = NoLeader("an election")
     with pytest.raises(grpc.aio.AioRpcError, match="no leader"):
         await stub.Put(rpc_pb2.PutRequest(key=b"a"), metadata=(("hasleader", "true"),))
@@ -223,9 +240,11 @@ async def test_call_requiring_a_leader_waits_for_an_election(
     next_response = asyncio.ensure_future(watch.read())
     await asyncio.wait([next_response], timeout=0.1)
     assert not next_response.done()
+
     etcd.consensus.leader = "n1"
     assert (await next_response).created
     watch.cancel()
+
     etcd.consensus.leader = None
     monkeypatch.setattr(limits, "ETCD_WITHOUT_LEADER_S_MAX", 0.05)
     for refused in (
@@ -258,7 +277,8 @@ async def test_renewal_in_progress_ends_when_the_node_becomes_unavailable(etcd, 
 
 
 async def test_waiting_for_a_leader_does_not_extend_the_deadline(etcd: EtcdFixture, stub: Stub) -> None:
-    etcd.store.fail, etcd.store.gate = NoLeader("an election"), asyncio.Event()
+    etcd.store.fail = NoLeader("an election")
+    etcd.store.gate = asyncio.Event()
 
     def timeouts(kind: str) -> list[Any]:
         """The timeouts of the store calls of one kind; an abandoned call may still be retrying."""
@@ -268,9 +288,11 @@ async def test_waiting_for_a_leader_does_not_extend_the_deadline(etcd: EtcdFixtu
         etcd.store.gate.clear()
         pending = asyncio.ensure_future(call)
         await eventually(lambda kind=kind: bool(timeouts(kind)))
+
         await asyncio.sleep(0.05)
         etcd.store.gate.set()
         await eventually(lambda kind=kind: len(timeouts(kind)) > 1)
+
         first, second = timeouts(kind)[:2]
         assert isinstance(first, float)
         assert isinstance(second, float)
@@ -315,6 +337,7 @@ async def test_response_built_in_parts_equals_one_built_whole(
     """A response larger than one page of the store is not assembled in memory."""
     for key in (b"a", b"b", b"c", b"d", b"e", b"f", b"g"):
         await stub.put(key, key * 10)
+
     for request in (
         {},
         {"limit": 5},
@@ -336,6 +359,7 @@ async def test_response_built_in_parts_equals_one_built_whole(
             small.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 2)
             assert await stub.range(**ALL_KEYS, **request) == whole
             assert await etcd.post("kv/range", key="AA==", range_end="AA==", **request) == as_json
+
     assert etcd.server._http2 is not None
     assert etcd.server.budget.used == 0
 
@@ -349,6 +373,7 @@ async def test_range_keeps_its_bounds_on_every_page(stub: Stub, monkeypatch: pyt
     keys = [b"k%d" % number for number in range(7)]
     for key in (b"a", *keys, b"z"):
         await stub.put(key, bytes(100))
+
     for order, expected in (("ASCEND", keys), ("DESCEND", keys[::-1])):
         response = await stub.range(key=b"b", range_end=b"z", sort_order=order)
         assert [each.key for each in response.kvs] == expected
@@ -360,10 +385,12 @@ async def test_range_read_stops_when_the_client_disconnects(
     monkeypatch.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 1)
     for number in range(20):
         await stub.put(b"%d" % number)
+
     etcd.store.gate = asyncio.Event()
     call = stub.Range(rpc_pb2.RangeRequest(**ALL_KEYS))
     etcd.store.calls.clear()
     await eventually(lambda: bool(etcd.store.calls))
+
     call.cancel()
     await asyncio.sleep(0.05)
     etcd.store.gate.set()
@@ -378,16 +405,19 @@ async def test_oversized_response_is_refused_with_the_grpc_message(
     monkeypatch.setattr("kvstore.limits.ETCD_RANGE_BYTES_MAX", 2_500)
     for key in (b"a", b"b", b"c", b"d"):
         await stub.put(key, bytes(1_000))
+
     for request, expected in (({}, "(3045 vs. 2500)"), ({"sort_target": "MOD"}, "(4050 vs. 2500)")):
         with pytest.raises(grpc.aio.AioRpcError) as raised:
             await stub.range(**ALL_KEYS, **request)
         assert raised.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         assert raised.value.details() == f"grpc: trying to send message larger than max {expected}"
+
     assert len((await stub.range(**ALL_KEYS, limit=2)).kvs) == 2
     shortened = await stub.range(**ALL_KEYS, limit=10)
     assert ([kv.key for kv in shortened.kvs], shortened.more, shortened.count) == ([b"a", b"b", b"c"], True, 4)
     as_json = await etcd.post("kv/range", key="AA==", range_end="AA==", limit=10)
     assert (len(as_json["kvs"]), as_json["more"], as_json["count"]) == (3, True, "4")
+
     assert len((await stub.range(**ALL_KEYS, keys_only=True)).kvs) == 4
     assert len((await stub.range(**ALL_KEYS, sort_target="MOD", limit=1)).kvs) == 1
     reply = await etcd.request("POST", "/v3/kv/range", body=b'{"key":"AA==","range_end":"AA=="}')
@@ -402,8 +432,10 @@ async def test_large_values_are_sent_without_being_retained(
     values = {key: key * 10_000 for key in (b"a", b"b", b"c", b"d")}
     for key, value in values.items():
         await stub.put(key, value)
+
     whole = await stub.range(**ALL_KEYS)
     assert ({kv.key: kv.value for kv in whole.kvs}, whole.more) == (values, False)
+
     monkeypatch.setattr("kvstore.limits.ETCD_RESPONSE_BYTES_MAX", 15_000)
     shortened = await stub.range(**ALL_KEYS, limit=10)
     assert (len(shortened.kvs), shortened.more) == (2, True)
@@ -412,19 +444,23 @@ async def test_large_values_are_sent_without_being_retained(
 
 
 async def test_every_write_kind_accepts_and_returns_the_largest_value(stub: Stub) -> None:
-    first, second = b"1" * limits.LARGE_VALUE_BYTES_MAX, b"2" * limits.LARGE_VALUE_BYTES_MAX
+    first = b"1" * limits.LARGE_VALUE_BYTES_MAX
+    second = b"2" * limits.LARGE_VALUE_BYTES_MAX
     with pytest.raises(grpc.aio.AioRpcError, match="key not found"):
         await stub.put(b"k", first, ignore_lease=True)
     await stub.put(b"k", first)
     assert (await stub.put(b"k", second, prev_kv=True)).prev_kv.value == first
+
     lease = (await stub.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=600))).ID
     await stub.put(b"k", b"", ignore_value=True, lease=lease)
     await stub.put(b"k", first, ignore_lease=True)
+
     absent = rpc_pb2.Compare(key=b"k", target="MOD", mod_revision=0)
     read = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=b"k"))
     conflict = await stub.Txn(rpc_pb2.TxnRequest(compare=[absent], failure=[read]))
     (present,) = conflict.responses[0].response_range.kvs
     assert (conflict.succeeded, present.value, present.version, present.lease) == (False, first, 4, lease)
+
     deleted = await stub.DeleteRange(rpc_pb2.DeleteRangeRequest(key=b"k", prev_kv=True))
     assert [kv.value for kv in deleted.prev_kvs] == [first]
     await stub.put(b"k", first)
@@ -437,7 +473,8 @@ async def test_compare_and_swap_responds_as_any_transaction_does(monkeypatch: py
         failure = [{"request_range": {"key": b"k"}}] * reads
         return rpc_pb2.TxnRequest(compare=[compare], success=[{step: {"key": b"k", **more}}], failure=failure)
 
-    put, delete = "request_put", "request_delete_range"
+    put = "request_put"
+    delete = "request_delete_range"
     requests = [
         *(txn(revision, step) for revision in (-1, 1, 2) for step in (put, delete)),
         txn(0, delete),
@@ -453,7 +490,8 @@ async def test_compare_and_swap_responds_as_any_transaction_does(monkeypatch: py
     ]
 
     async def responses() -> tuple[list[Any], int]:
-        node, found = EtcdFixture(), []
+        node = EtcdFixture()
+        found = []
         await node.server.start()
         async with channel("{}:{}".format(*node.server.address)) as connection:
             for request in requests:
@@ -468,6 +506,7 @@ async def test_compare_and_swap_responds_as_any_transaction_does(monkeypatch: py
     monkeypatch.setattr("kvstore.etcd.kv.Plan", lambda request: plans.append(Plan(request)) or plans[-1])
     fast, transactions = await responses()
     assert transactions == len(requests) - 4  # create, update, the unknown lease, delete
+
     monkeypatch.setattr(KeyCalls, "begin", lambda _self, _stream: False)
     assert (await responses())[0] == fast
 
@@ -483,6 +522,7 @@ async def test_compare_and_swap_needs_the_permission_to_read(etcd: EtcdFixture, 
     ):
         assert "error" not in await etcd.post(f"auth/{path}", **members)
     token = [("token", (await etcd.post("auth/authenticate", name="alice", password="a long password"))["token"])]
+
     create = rpc_pb2.TxnRequest(compare=[{"key": b"k", "target": "MOD"}], success=[{"request_put": {"key": b"k"}}])
     with pytest.raises(grpc.aio.AioRpcError, match="permission denied"):
         await stub.Txn(create, metadata=token)
@@ -494,6 +534,7 @@ async def test_history_exceeds_its_default_limits_unless_they_are_configured(etc
     await raise_history_bounds(etcd.store, 400 << 20)
     settings = etcd.store.machine.settings
     assert (settings["history_bytes_max"], settings["history_revisions_max"]) == (100 << 20, 500)
+
     first = (await stub.put(b"k", b"first")).header.revision
     for _ in range(34):
         await stub.put(b"k", bytes(1 << 20))
@@ -505,6 +546,7 @@ async def test_one_stream_carries_many_watches(stub: Stub) -> None:
     for key in (b"a", b"b"):
         await stream.write(watch_request(key=key, prev_kv=True))
         assert (await stream.read()).created
+
     await stub.put(b"b", b"1")
     await stub.put(b"a", b"1")
     await stub.put(b"b", b"2")
@@ -514,8 +556,10 @@ async def test_one_stream_carries_many_watches(stub: Stub) -> None:
         (0, b"a", b""),
         (1, b"b", b"1"),
     ]
+
     await stream.write(rpc_pb2.WatchRequest(cancel_request=rpc_pb2.WatchCancelRequest(watch_id=1)))
     assert (await stream.read()).canceled
+
     await stream.write(rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest()))
     progress = await stream.read()
     assert (progress.watch_id, progress.header.revision) == (-1, 4)
@@ -528,6 +572,7 @@ async def test_keepalive_stream_renews_leases(stub: Stub) -> None:
     for lease_id, ttl in ((lease, 30), (lease, 30), (7, 0)):
         await stream.write(rpc_pb2.LeaseKeepAliveRequest(ID=lease_id))
         assert ttl == (await stream.read()).TTL
+
     await stream.done_writing()
     assert await stream.read() is grpc.aio.EOF
 
@@ -538,6 +583,7 @@ async def test_cancelled_lock_waiter_leaves_the_queue(etcd: EtcdFixture, stub: S
     waiting = stub.Lock(lock_pb2.LockRequest(name=b"name"), timeout=0.2 if ends == "deadline" else None)
     while (await stub.range(**ALL_KEYS)).count < 2:
         await asyncio.sleep(0.01)
+
     if ends == "deadline":
         with pytest.raises(grpc.aio.AioRpcError) as raised:
             await waiting
@@ -548,6 +594,7 @@ async def test_cancelled_lock_waiter_leaves_the_queue(etcd: EtcdFixture, stub: S
         waiting.cancel()
         await asyncio.sleep(0.2)
         etcd.store.fail = None
+
     while (await stub.range(**ALL_KEYS)).count > 1:
         await asyncio.sleep(0.01)
     assert (await stub.range(**ALL_KEYS)).kvs[0].key == held.key
@@ -558,24 +605,30 @@ async def test_holder_keeps_the_lock_after_cancelling_a_repeated_request(etcd: E
     request = lock_pb2.LockRequest(name=b"name", lease=lease)
     held = await stub.Lock(request)
     assert (await stub.Lock(request)).key == held.key
+
     etcd.store.gate = asyncio.Event()
     etcd.store.calls.clear()
     again = stub.Lock(request)
     await eventually(lambda: bool(etcd.store.calls))
+
     again.cancel()
     await asyncio.sleep(0.05)
     etcd.store.gate.set()
     await asyncio.sleep(0.1)
+
     assert [kv.key for kv in (await stub.range(**ALL_KEYS)).kvs] == [held.key]
 
 
 async def test_streams_end_with_an_error_that_makes_clients_fail_over(etcd: EtcdFixture, stub: Stub) -> None:
-    watch, keepalive = stub.Watch(), stub.LeaseKeepAlive()
+    watch = stub.Watch()
+    keepalive = stub.LeaseKeepAlive()
     await watch.write(watch_request(key=b"a"))
     await watch.read()
     await keepalive.write(rpc_pb2.LeaseKeepAliveRequest(ID=1))
     await keepalive.read()
+
     await etcd.server.close()
+
     for stream in (watch, keepalive):
         with pytest.raises(grpc.aio.AioRpcError) as raised:
             await stream.read()
@@ -592,7 +645,9 @@ async def test_quiet_watches_get_a_last_progress_notification_if_they_asked(etcd
     await watch.write(watch_request(key=b"quiet", watch_id=4, progress_notify=True, start_revision=100))
     await watch.read()
     revision = (await stub.put(b"other")).header.revision
+
     await etcd.server.close()
+
     responses = [await watch.read() for _ in range(2)]
     assert sorted((each.watch_id, each.header.revision) for each in responses) == [(2, revision), (3, revision)]
     with pytest.raises(grpc.aio.AioRpcError, match="server stopped"):
@@ -601,14 +656,17 @@ async def test_quiet_watches_get_a_last_progress_notification_if_they_asked(etcd
 
 async def test_node_that_cannot_serve_ends_watches_and_waits_for_locks(etcd: EtcdFixture, stub: Stub) -> None:
     """Clients resume a watch after any `Unavailable` except "no leader", which only some have asked for."""
-    plain, strict = stub.Watch(), stub.Watch(metadata=(("hasleader", "true"),))
+    plain = stub.Watch()
+    strict = stub.Watch(metadata=(("hasleader", "true"),))
     for watch in (plain, strict):
         await watch.write(watch_request(key=b"a"))
         await watch.read()
     await stub.Lock(lock_pb2.LockRequest(name=b"job"))
     waiting = asyncio.ensure_future(stub.Lock(lock_pb2.LockRequest(name=b"job")))
     await eventually(lambda: len(etcd.store.unavailable) == 3)
+
     etcd.store.not_ready = "the disk is full"
+
     for call, text in ((plain.read(), "timed out"), (strict.read(), "no leader"), (waiting, "timed out")):
         with pytest.raises(grpc.aio.AioRpcError, match=text) as raised:
             await call
@@ -623,6 +681,7 @@ async def test_cancelled_streams_are_freed(etcd: EtcdFixture, stub: Stub) -> Non
         await stream.read()
     grpc_server = etcd.server._grpc
     assert len(grpc_server._lasting) == 20
+
     for stream in streams:
         stream.cancel()
     await eventually(lambda: not grpc_server._lasting)
@@ -635,6 +694,7 @@ async def test_calls_work_over_tls_with_a_certificate(tmp_path: Path) -> None:
     cert, key = pki.client("alice")
     credentials = grpc.ssl_channel_credentials(pki.ca.read_bytes(), key.read_bytes(), cert.read_bytes())
     options = [("grpc.ssl_target_name_override", "n1"), ("grpc.enable_http_proxy", 0)]
+
     async with grpc.aio.secure_channel("{}:{}".format(*etcd.server.address), credentials, options) as channel:
         assert (await Stub(channel).put(b"a")).header.revision == 2
     await etcd.server.close()
@@ -646,6 +706,7 @@ async def test_message_flood_on_one_stream_does_not_starve_others(etcd: EtcdFixt
     headers = dict(REQUEST_HEADERS) | {":path": "/etcdserverpb.Watch/Watch", "content-type": "application/grpc"}
     client.send(client.headers(1, pseudo_headers=headers.items()), data(1, bytes(15_000)))
     await run_until_idle()
+
     left = len(client.connection._streams[1].body)
     assert 15_000 - 5 * IDLE_ITERATIONS * GRPC_MESSAGES_AT_ONCE_MAX <= left < 15_000
     client.transport.close()

@@ -50,7 +50,7 @@ class Step(NamedTuple):
 def random_program(seed):
     rng = random.Random(seed)
     actions = rng.choices(list(ACTION_WEIGHTS), list(ACTION_WEIGHTS.values()), k=STEPS)
-    return [Step("grant", client, b"", b"") for client in range(CLIENTS)] + [
+    return [Step("grant", client, name=b"", value=b"") for client in range(CLIENTS)] + [
         Step(action, rng.randrange(CLIENTS), rng.choice(NAMES), rng.choice([b"", b"1", b"2"])) for action in actions
     ]
 
@@ -133,7 +133,8 @@ class Execution:
 
     def _normalize(self, record):
         revisions = [each - self.start_revision for each in (record.create_revision, record.mod_revision)]
-        key, lease = self._normalize_key(record.key), self.granted.index(record.lease)
+        key = self._normalize_key(record.key)
+        lease = self.granted.index(record.lease)
         return key, record.value, record.version, lease, revisions
 
     def _revision(self, response):
@@ -183,6 +184,7 @@ class Execution:
         """Start `acquire`, and wait until it has written `key`. Returns its error if it fails before that."""
         if key in self.waiting and is_written(self.records[key]):
             return "skipped: nothing would show that the call has arrived"
+
         call = asyncio.create_task(result_or_error(acquire()))
         if (held := self.records.get(key)) is not None and is_written(held):
             await call

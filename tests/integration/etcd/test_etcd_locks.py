@@ -40,7 +40,7 @@ async def is_held_by_another(client: AsyncClient) -> bool:
     """Whether another client holds the lock."""
     lock = client.lock("job")
     try:
-        await lock.acquire(0)
+        await lock.acquire(wait_s=0)
     except LockTimeout as error:
         return error.holder is not None
     await lock.release()
@@ -56,10 +56,12 @@ async def test_kv_lock_and_etcdctl_lock_exclude_each_other(endpoints: tuple[Asyn
         await asyncio.wait([waiting], timeout=0.3)
         assert not waiting.done()
     assert await waiting == "mine\n"
+
     holder = await ctl.start("lock", "job")
     assert holder.stdout is not None
     await holder.stdout.readline()
     assert await is_held_by_another(client)
+
     holder.terminate()
     await holder.wait()
     assert not await is_held_by_another(client)
@@ -73,6 +75,7 @@ async def test_kv_lock_and_the_lock_service_exclude_each_other(endpoints: tuple[
             waiting = asyncio.ensure_future(stub.Lock(lock_pb2.LockRequest(name=b"job")))
             await asyncio.wait([waiting], timeout=0.1)
             assert not waiting.done()
+
         held = await waiting
         assert await is_held_by_another(client)
         await stub.Unlock(lock_pb2.UnlockRequest(key=held.key))
@@ -82,17 +85,20 @@ async def test_kv_lock_and_the_lock_service_exclude_each_other(endpoints: tuple[
 @pytest.mark.parametrize("loss", ["lease revoked", "key deleted", "key created again"])
 async def test_waiter_that_lost_its_place_does_not_get_the_lock(endpoints: tuple[AsyncClient, str], loss: str) -> None:
     client, etcd_address = endpoints
-    lease = await client.grant(60)
+    lease = await client.grant(ttl_seconds=60)
     request = lock_pb2.LockRequest(name=b"job", lease=lease + LEASES_FROM)
     key = f"job/{request.lease:x}"
+
     async with channel(etcd_address) as grpc_channel:
         async with client.lock("job"):
             waiting = asyncio.ensure_future(Stub(grpc_channel).Lock(request))
             await eventually(lambda: client.get(key))
+
             await (client.revoke(lease) if loss == "lease revoked" else client.delete(key))
             await client.put("job/next-holder", "")
             if loss == "key created again":
                 await client.put(key, "", lease=lease)
+
         with pytest.raises(grpc.aio.AioRpcError, match="lease not found"):
             await waiting
 
@@ -103,7 +109,7 @@ class Waiter:
     def __init__(self, etcd, method):
         self.store = etcd.store
         self.store.apply(commands.put(b"job/holder", b""))
-        lease = self.store.apply(commands.grant(600_000)).revision + LEASES_FROM
+        lease = self.store.apply(commands.grant(ttl_ms=600_000)).revision + LEASES_FROM
         self.key = b"job/%x" % lease
         self._request = {"lock": lock_pb2.LockRequest, "campaign": CampaignRequest}[method](name=b"job", lease=lease)
         self._services = etcd.server.services
@@ -113,7 +119,8 @@ class Waiter:
         return asyncio.create_task(self._method(self._request, Call("127.0.0.1")))
 
     async def waiting_call(self):
-        watches, call = len(self.store.watches), self.call()
+        watches = len(self.store.watches)
+        call = self.call()
         await eventually(lambda: len(self.store.watches) > watches)
         return call
 
@@ -193,17 +200,21 @@ async def test_waiter_keeps_its_place_until_it_abandons_its_last_call(waiter):
 
 async def test_only_the_current_leader_proclaims_or_resigns(endpoints: tuple[AsyncClient, str]) -> None:
     async with channel(endpoints[1]) as grpc_channel:
-        stub, election = Stub(grpc_channel), LeaderRequest(name=b"e")
+        stub = Stub(grpc_channel)
+        election = LeaderRequest(name=b"e")
         with pytest.raises(grpc.aio.AioRpcError, match="no leader"):
             await stub.Leader(election)
+
         observer = stub.Observe(election)
         former = (await stub.Campaign(CampaignRequest(name=b"e", value=b"first"))).leader
         assert (await observer.read()).kv.value == b"first"
         await stub.Proclaim(ProclaimRequest(leader=former, value=b"changed"))
         assert (await observer.read()).kv.value == b"changed"
+
         await stub.Resign(ResignRequest(leader=former))
         await stub.Campaign(CampaignRequest(name=b"e", value=b"second", lease=former.lease))  # with the same key
         assert (await observer.read()).kv.value == b"second"
+
         with pytest.raises(grpc.aio.AioRpcError, match="not leader"):
             await stub.Proclaim(ProclaimRequest(leader=former, value=b"stale"))
         with pytest.raises(grpc.aio.AioRpcError, match="must be provided"):
@@ -217,9 +228,11 @@ async def test_repeated_campaign_keeps_its_place_and_repeated_unlock_succeeds(
 ) -> None:
     client, etcd_address = endpoints
     async with channel(etcd_address) as connection:
-        stub, request = Stub(connection), CampaignRequest(name=b"job", lease=await client.grant(600) + LEASES_FROM)
+        stub = Stub(connection)
+        request = CampaignRequest(name=b"job", lease=await client.grant(ttl_seconds=600) + LEASES_FROM)
         first, repeated = [(await stub.Campaign(request)).leader for _ in range(2)]
         assert first == repeated
+
         for _ in range(2):
             assert (await stub.Unlock(lock_pb2.UnlockRequest(key=first.key))).header.revision == first.rev + 2
     assert not await is_held_by_another(client)

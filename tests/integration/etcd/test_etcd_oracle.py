@@ -172,7 +172,9 @@ class ServerUnderTest:
     def end_example(self) -> None:
         if self.stream is not None:
             self.stream.cancel()
-        self.stream, self.events, self.compacted = None, {}, 0
+        self.stream = None
+        self.events = {}
+        self.compacted = 0
 
     def localize(self, request: Any) -> Any:
         """Translates a request to this server's revisions and lease ids."""
@@ -209,6 +211,7 @@ class ServerUnderTest:
                 response = await getattr(self.stub, method)(request)
         except grpc.aio.AioRpcError as error:
             return error.code().name, error.details()
+
         if method == "LeaseGrant":
             self.leases.append(response.ID)
         elif method == "Compact":
@@ -298,11 +301,13 @@ class ServerPair:
         """Changes every key twice, so that every watch has events, and checks that both servers delivered the same."""
         if not self._watches:
             return
+
         puts = {
             key: (await self.assert_same("call", "Put", {"key": key, "value": b"last"}))["header"]["revision"]
             for key in KEYS
         }
         deleted = (await self.assert_same("call", "DeleteRange", ALL_KEYS))["header"]["revision"]
+
         last = {}
         for number, request in self._watches.items():
             covered = [key for key in KEYS if inside(key, span(request["key"], request.get("range_end", b"")))]
@@ -356,6 +361,5 @@ def test_watches_match_etcd(runner: asyncio.Runner, server_pair: ServerPair, cou
 
 def test_permissions_match_etcd(runner: asyncio.Runner, server_pair: ServerPair) -> None:
     """etcd's behaviour is the reference. Before 3.5.33, a user who could watch a key could watch all later keys too."""
-    runner.run(
-        check_range_permissions(server_pair.etcd.stub, [each for each in PERMISSION_CASES if each[1][1] != "\0"])
-    )
+    bounded_cases = [case for case in PERMISSION_CASES if case[1][1] != "\0"]
+    runner.run(check_range_permissions(server_pair.etcd.stub, bounded_cases))

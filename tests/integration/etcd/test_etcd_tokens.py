@@ -79,7 +79,8 @@ class Node(Accounts):
 
 @pytest.fixture
 async def node():
-    node, members = Node(), Members(FakeConsensus(), "the cluster", lambda: 4096)
+    node = Node()
+    members = Members(FakeConsensus(), "the cluster", lambda: 4096)
     server = EtcdServer(node.store, Metrics(), members=members, listen=("127.0.0.1", 0), gate=node.gate, drain_s=0)
     await server.start()
     async with channel("{}:{}".format(*server.address)) as connection:
@@ -102,8 +103,10 @@ async def test_token_expires_only_when_unused(node):
     unused = await node.log_in()
     node.clock.s += 1
     token = await node.log_in()
+
     for lifetimes in (0.95, 0.09, 0.95, 0.95):
         await node.read_after(lifetimes, token)
+
     with refused():
         await node.read_after(0, unused)
     for lifetimes in (1.11, 0):  # a refused request renews nothing
@@ -119,7 +122,8 @@ async def test_token_of_the_http_api_expires_although_it_is_used(node):
 
 
 async def test_busy_token_is_renewed_ten_times_in_a_lifetime(node):
-    token, renewals = await node.log_in(), []
+    token = await node.log_in()
+    renewals = []
     node.store.token_renewals.observers.append(renewals.extend)
     for _ in range(30):
         await node.read_after(0.034, token)
@@ -132,9 +136,11 @@ async def test_full_table_drops_the_token_that_was_renewed_longest_ago(node, mon
     for _ in range(3):
         node.clock.s += 1
         tokens.append(await node.log_in())
+
     for position in (0, 1, 0, 2):
         await node.read_after(0.2, tokens[position])
     await node.read_after(0.3, tokens[0])
+
     with refused():
         await node.read_after(0, tokens[1])
 
@@ -146,8 +152,10 @@ async def test_stream_uses_its_token_until_it_ends(node, method):
     request = [LeaderRequest(name=b"a")] if method == "Observe" else []
     stream = getattr(node.stub, method)(*request, metadata=token)
     await eventually(lambda: node.store.token_renewals.expiries)
+
     await node.idle_for_three_lifetimes()
     await node.read_after(0, token)
+
     stream.cancel()
     await eventually(lambda: not any("_keep_renewing" in repr(task) for task in asyncio.all_tasks()))
 
@@ -157,6 +165,7 @@ async def test_waiter_gets_the_lock_after_three_lifetimes_and_can_release_it(nod
     token = await node.log_in()
     waiting = node.stub.Lock(LockRequest(name=b"a"), metadata=token)
     await eventually(lambda: len(node.store.watches))
+
     await node.idle_for_three_lifetimes()
     await node.stub.Unlock(UnlockRequest(key=b"a/1"), metadata=[("token", node.token("root"))])
     await node.stub.Unlock(UnlockRequest(key=(await waiting).key), metadata=token)
@@ -168,7 +177,9 @@ async def test_revocation_ends_a_renewed_token_and_its_watch(node, revocation):
     for _ in range(2):
         await node.read_after(0.9, token)
     stream = await node.watch(token)
+
     node.change(*REVOCATIONS[revocation])
+
     if revocation == "role revoked":
         assert (await stream.read()).canceled
     else:
@@ -186,6 +197,7 @@ async def test_later_rotation_does_not_hide_a_forgotten_key_from_a_watch(node, a
     else:
         node.change(*REVOCATIONS["key forgotten"])
     node.change(KEY_ADD, b"k" * 32, 0)
+
     await node.stub.Put(rpc_pb2.PutRequest(key=b"a/1"), metadata=[("token", node.token("root"))])
     await assert_ends_for_a_new_login(stream)
 
@@ -201,6 +213,7 @@ async def test_stream_of_a_valid_user_ends_so_that_it_can_resume(node, kind, cha
     else:
         stream = await open_stream(await node.log_in())
         node.change(*REVOCATIONS[change])
+
     if kind == "idle_watch_stream":
         await stream.write(WATCH)
     await assert_ends_for_a_new_login(stream)
@@ -213,6 +226,7 @@ async def test_login_at_a_lagging_node_waits_for_auth_to_be_enabled(node):
     node.store.entered.clear()
     login = asyncio.create_task(node.log_in())
     await eventually(lambda: login.done() or node.store.entered.is_set())
+
     node.change(AUTH_ENABLE, bytes(32), ROOT_PASSWORD_RECORD)
     node.store.gate.set()
     await node.watch(await login)
@@ -231,6 +245,7 @@ async def test_observer_outlasts_rotations_of_the_signing_key(node):
     stream = await node.observe(await node.log_in())
     for number in range(2):
         node.change(KEY_ADD, bytes([number]) * 32, 0)
+
     root = [("token", node.token("root"))]
     await node.stub.Put(rpc_pb2.PutRequest(key=b"a/2"), metadata=root)
     await node.stub.Unlock(UnlockRequest(key=b"a/1"), metadata=root)
@@ -240,9 +255,11 @@ async def test_observer_outlasts_rotations_of_the_signing_key(node):
 async def test_watch_outlasts_rotations_of_the_signing_key_but_its_token_does_not(node):
     token = await node.log_in()
     stream = await node.watch(token)
+
     for number in range(2):
         await node.read_after(0, token)
         node.change(KEY_ADD, bytes([number]) * 32, 0)
+
     with refused():
         await node.read_after(0, token)
     await node.stub.Put(rpc_pb2.PutRequest(key=b"a/1"), metadata=[("token", node.token("root"))])
@@ -253,16 +270,20 @@ async def test_watch_outlasts_rotations_of_the_signing_key_but_its_token_does_no
 @pytest.mark.parametrize("reason", ["token expired", *REVOCATIONS])
 async def test_refused_waiter_leaves_the_queue(node, reason, has_lease, monkeypatch):
     monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 0.01)
-    stub, token = node.stub, [("token", node.token("app", ttl_s=LIFETIME_S))]
+    stub = node.stub
+    token = [("token", node.token("app", ttl_s=LIFETIME_S))]
     lease = (await stub.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=600), metadata=token)).ID
     waiting = stub.Lock(LockRequest(name=b"a", lease=lease if has_lease else 0), metadata=token, timeout=PATIENCE_S)
     await eventually(lambda: len(node.store.watches))
+
     if reason in REVOCATIONS:
         node.change(*REVOCATIONS[reason])
     else:
         node.clock.s += LIFETIME_S
+
     with refused():
         await waiting
+
     root = [("token", node.token("root"))]
     queue = await stub.Range(rpc_pb2.RangeRequest(key=b"a/", range_end=b"a0"), metadata=root)
     assert [each.key for each in queue.kvs] == [b"a/1"]

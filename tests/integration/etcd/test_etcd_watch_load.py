@@ -47,11 +47,12 @@ async def write_while_unread(etcd):
 
 
 async def test_event_is_encoded_once_for_all_watches_and_precedes_progress(etcd, stream):
-    await create_watches(stream, 200, key=b"k")
+    await create_watches(stream, count=200, key=b"k")
     with mock.patch.object(events, "response_of", wraps=events.response_of) as encode, TurnMeter() as meter:
         etcd.store.apply(commands.put(b"k", bytes(50_000)))
         await stream.write(WatchRequest(progress_request=WatchProgressRequest()))
         responses = [await stream.read() for _ in range(201)]
+
     assert sorted(response.watch_id for response in responses[:-1]) == list(range(200))
     assert {response.events[0].kv.value for response in responses[:-1]} == {bytes(50_000)}
     assert (responses[-1].watch_id, responses[-1].header.revision) == (-1, 2)
@@ -63,7 +64,9 @@ async def test_watcher_that_pauses_reading_receives_every_event(etcd, stream, mo
     monkeypatch.setattr(limits, "HTTP_WRITE_S_MAX", 0.01)
     await create_watches(stream, key=b"k")
     monkeypatch.setattr(limits, "WATCH_QUEUE_BYTES_MAX", len(VALUE))
-    revisions, seen = await write_while_unread(etcd), []
+
+    revisions = await write_while_unread(etcd)
+    seen = []
     while len(seen) < len(revisions):
         seen += [event.kv.mod_revision for event in (await stream.read()).events]
     assert seen == revisions
@@ -73,9 +76,12 @@ async def test_watcher_that_falls_behind_the_history_is_cancelled_as_compacted(e
     monkeypatch.setattr(limits, "HTTP_WRITE_S_MAX", 0.01)
     await create_watches(stream, key=b"k")
     monkeypatch.setattr(limits, "WATCH_QUEUE_BYTES_MAX", len(VALUE))
-    revisions, seen = await write_while_unread(etcd), []
+
+    revisions = await write_while_unread(etcd)
+    seen = []
     etcd.store.apply(commands.compact(etcd.store.revision))
     while not (response := await stream.read()).canceled:
         seen += [event.kv.mod_revision for event in response.events]
+
     assert seen == revisions[: len(seen)]
     assert response.compact_revision == revisions[-1]
