@@ -31,12 +31,14 @@ async def test_client_error_names_the_certificate_and_not_the_ca(tmp_path, monke
     context.load_cert_chain(cert, key)
     server = await asyncio.get_running_loop().create_server(asyncio.Protocol, "127.0.0.1", 0, ssl=context)
     endpoint = f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+
     try:
         async with AsyncClient([endpoint], tls=pki.tls(), timeout_s=60) as client:
             with pytest.raises(CannotConnect) as raised:
                 await client.cluster()
     finally:
         server.close()
+
     assert expiry_message(cert) in str(raised.value)
     assert "--cacert" not in str(raised.value)
 
@@ -56,6 +58,7 @@ def test_running_node_raises_an_alarm_until_the_certificate_is_renewed():
     monitor._check_certificate(86_400.0)
     (alarm,) = node.alarms
     assert alarm.detail.startswith("the certificate of n2 expired on 1970-01-02 00:00 UTC; renew it")
+
     monitor._check_certificate(1e11)
     assert not node.alarms
 
@@ -63,6 +66,7 @@ def test_running_node_raises_an_alarm_until_the_certificate_is_renewed():
 def test_expiry_message_blames_the_ca_of_a_valid_certificate_and_tolerates_damage(tmp_path):
     pem = Pki(tmp_path).node("n2")[0].read_text()
     assert explain_pem(pem) == CA_EXPIRED
+
     der = ssl.PEM_cert_to_DER_cert(pem)
     assert explain_der(der[:40]) is explain_der(b"") is None
     for index in range(len(der)):

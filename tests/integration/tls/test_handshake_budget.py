@@ -20,22 +20,30 @@ async def test_simultaneous_hellos_of_clients_are_answered_in_turns(tmp_path, mo
     monkeypatch.setattr(limits, "TLS_HANDSHAKES_PENDING_MAX", at_once + 1)  # waiting for a turn does not count
     monkeypatch.setattr("kvstore.tls.listener.TLS_HELLOS_TURN_S_MAX", at_once)  # on a clock that counts the answers
     monkeypatch.setattr("kvstore.tls.listener.thread_time", lambda: sum(each.write.called for each in sockets))
-    pki, sent = Pki(tmp_path), ssl.MemoryBIO()
+    pki = Pki(tmp_path)
+    sent = ssl.MemoryBIO()
     with pytest.raises(ssl.SSLWantReadError):
         pki.context().wrap_bio(ssl.MemoryBIO(), sent, server_hostname="n1").do_handshake()
-    hello, reloader = sent.read(), pki.reloader("n1")
+
+    hello = sent.read()
+    reloader = pki.reloader("n1")
     listener = TlsListener(port, reloader.clients, asyncio.Protocol, reloader.counts)
     sockets = [Mock(is_closing=lambda: False) for _ in range(CLIENTS)]
+
+    # Sliced work that fills more turns than the test runs.
     for _ in range(2 * CLIENTS):
         slices.call(lambda: None, limits.TURN_ITEMS_MAX)
+
     for each in sockets:
         stream = listener()
         stream.connection_made(each)
         stream.data_received(hello)
+
     answered = [0]
     for _ in range(CLIENTS):
         answered.append(sum(each.write.called for each in sockets))
         await asyncio.sleep(0)
+
     assert max(after - before for before, after in pairwise(answered)) == at_once
     assert answered[-1] == CLIENTS
     assert not any(each.abort.called for each in sockets)

@@ -119,7 +119,8 @@ def test_client_trusting_the_ca_is_served_with_or_without_certificate(
 def test_bad_clients_are_refused_with_reasons_and_good_ones_served(
     protocol: str, run: Callable[[Any], None], tmp_path: Path
 ) -> None:
-    pki, foreign_pki = Pki(tmp_path / "a"), Pki(tmp_path / "b")
+    pki = Pki(tmp_path / "a")
+    foreign_pki = Pki(tmp_path / "b")
     # A client with a certificate from its own CA, which still trusts this node.
     foreign = pki.context(foreign_pki.client())
     cases: dict[str, ssl.SSLContext] = {
@@ -138,6 +139,7 @@ def test_bad_clients_are_refused_with_reasons_and_good_ones_served(
                     await wait_for_refusals(reloader, protocol, reason)
                     assert len(refusal_logs(logs, protocol, reason)) == 1
                 assert await is_served(protocol, address, pki.context(pki.client()))
+
         assert reloader.counts.refused == {(protocol, reason): 1 for reason in cases}
         assert reloader.counts.pending[protocol] == 0
 
@@ -148,7 +150,8 @@ def test_bad_clients_are_refused_with_reasons_and_good_ones_served(
 def test_a_client_that_does_not_trust_the_node_is_counted_as_such(
     protocol: str, run: Callable[[Any], None], tmp_path: Path
 ) -> None:
-    pki, foreign_pki = Pki(tmp_path / "a"), Pki(tmp_path / "b")
+    pki = Pki(tmp_path / "a")
+    foreign_pki = Pki(tmp_path / "b")
 
     async def main() -> None:
         reloader = pki.reloader("n1")
@@ -198,14 +201,17 @@ def test_older_tls_version_is_accepted_when_allowed(protocol: str, run: Callable
 
 
 def test_bench_redis_client_supports_tls_and_explains_failures(run: Callable[[Any], None], tmp_path: Path) -> None:
-    pki, foreign_pki = Pki(tmp_path / "a"), Pki(tmp_path / "b")
+    pki = Pki(tmp_path / "a")
+    foreign_pki = Pki(tmp_path / "b")
 
     async def main() -> None:
         async with tls_server("redis", pki.reloader("n1", client_auth="required")) as (host, port):
-            address, level = f"{host}:{port}", (b"KV.LEVEL", b"quorum")
+            address = f"{host}:{port}"
+            level = (b"KV.LEVEL", b"quorum")
             async with RedisClient(address, level, tls=pki.tls("bench")) as client:
                 assert await client.one(b"SET", b"k", b"v", timeout_s=5) == b"OK"
                 assert await client.one(b"GET", b"k", timeout_s=5) == b"v"
+
             for tls in (pki.tls(), foreign_pki.tls("bench"), None):
                 async with RedisClient(address, level, tls=tls) as client:
                     with pytest.raises(CannotConnect):
@@ -247,7 +253,9 @@ def test_slow_handshakes_are_dropped_and_do_not_block_other_clients(
                 writer.write(b"\x16\x03\x01")
             await wait_for_refusals(reloader, "http", "crowded", times=8)
             assert reloader.counts.pending["http"] <= 4
+
             assert await is_served("http", address, pki.context())  # evicts a slow client
+
             await wait_for_refusals(reloader, "http", "timeout", times=3)
             while reloader.counts.pending["http"]:
                 await asyncio.sleep(0.005)
@@ -306,15 +314,18 @@ def test_large_values_and_pipelines_pass_and_replies_follow_half_close(
             assert await reader.readexactly(len(expected)) == expected
             writer.close()
             await writer.wait_closed()
+
         async with tls_server("http", reloader) as address:
             reader, writer = await asyncio.open_connection(*address, ssl=pki.context())
             writer.write(b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % len(value) + value)
             assert b"200 OK" in await reader.readuntil(b"\r\n\r\n")
             await reader.readuntil(b"}")
+
             # A whole request in one write, larger than a TLS record, still takes the fast path.
             small = value[:20_000]
             writer.write(b"PUT /v1/kv/s HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % len(small) + small)
             await reader.readuntil(b"}")
+
             writer.write(b"GET /v1/kv/k HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
             assert (await reader.read()).endswith(value)
             writer.close()
@@ -324,7 +335,9 @@ def test_large_values_and_pipelines_pass_and_replies_follow_half_close(
 
 async def test_large_values_pass_through_the_buffers_of_openssl_in_small_parts(tmp_path, monkeypatch):
     """Those buffers keep their largest size until the connection ends."""
-    sizes, pki, value = [], Pki(tmp_path), bytes(range(256)) * 4_000
+    sizes = []
+    pki = Pki(tmp_path)
+    value = bytes(range(256)) * 4_000
 
     class MeasuredBuffer:
         def __init__(self, buffer):
@@ -336,7 +349,8 @@ async def test_large_values_pass_through_the_buffers_of_openssl_in_small_parts(t
 
     def connection_made(stream, transport, original=TlsStream.connection_made):
         original(stream, transport)
-        stream._in, stream._out = MeasuredBuffer(stream._in), MeasuredBuffer(stream._out)
+        stream._in = MeasuredBuffer(stream._in)
+        stream._out = MeasuredBuffer(stream._out)
 
     monkeypatch.setattr(TlsStream, "connection_made", connection_made)
     async with RedisFixture(tls=pki.reloader("n1"), drain_s=0.0) as node:

@@ -22,6 +22,8 @@ from tests.support.store.peers import CLUSTER, Node, RawPeer, on_every_loop, ope
 
 pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
 
+UNREACHABLE = ("127.0.0.1", 1)  # the address of a peer that dials the node, but cannot be dialed
+
 
 class TlsPeers:
     """A test CA, and nodes with certificates that it issued."""
@@ -32,7 +34,8 @@ class TlsPeers:
         self.reloaders: dict[str, CertificateReloader] = {}
 
     def node(self, name: str, reloader: CertificateReloader | None = None, **settings: Any) -> Node:
-        reloader = self.reloaders[name] = reloader or self.pki.reloader(name)
+        reloader = reloader or self.pki.reloader(name)
+        self.reloaders[name] = reloader
         return Node(name, tls=PeerTls(reloader), **settings)
 
     def stolen_certificate(self, name: str, real: str) -> CertificateReloader:
@@ -58,8 +61,14 @@ async def tls_peers() -> AsyncIterator[TlsPeers]:
 @on_every_loop
 async def test_peers_with_certificates_connect_and_large_messages_arrive_intact() -> None:
     async with tls_peers() as peers:
-        a, b = peers.node("a"), peers.node("b")
-        sent = [Append(n, 1, 1, 1, 1, False, False, [(1, os.urandom(700_000))]) for n in range(20)]
+        a = peers.node("a")
+        b = peers.node("b")
+        position = {"seq": 1, "prev_index": 1, "prev_term": 1, "commit_index": 1}
+        sent = [
+            Append(term, **position, sync_commit=False, reserve=False, entries=[(1, os.urandom(700_000))])
+            for term in range(20)
+        ]
+
         async with started(a, b):
             await pair(a, b)
             for message in sent:
@@ -67,6 +76,7 @@ async def test_peers_with_certificates_connect_and_large_messages_arrive_intact(
             assert b.transport.send("a", TimeoutNow(2))
             await b.events.until("message", "a", times=len(sent))
             await a.events.until("message", "b", TimeoutNow(2))
+
         assert b.events.messages() == sent
         assert peers.reloaders["a"].counts.refused == peers.reloaders["b"].counts.refused == {}
         assert peers.reloaders["a"].counts.handshakes.items() >= {"peer": 1, "peer_dial": 1, "http": 0}.items()
@@ -76,13 +86,14 @@ async def test_peers_with_certificates_connect_and_large_messages_arrive_intact(
 async def test_a_dialer_with_the_certificate_of_another_name_is_refused() -> None:
     async with tls_peers() as peers:
         with capture_logs() as logs:
-            a = peers.node("a", peers={"b": ("127.0.0.1", 1)})
-            b = peers.node("b", peers.stolen_certificate("b", "c"))
+            a = peers.node("a", peers={"b": UNREACHABLE})
+            b = peers.node("b", peers.stolen_certificate("b", real="c"))
             async with started(a, b):
                 b.transport.add_peer("a", a.address)
                 await peers.wait_for_refusals("a", "peer", "wrong_name")
                 assert a.transport.stats.handshakes_refused >= 1
                 assert ("connected", "a") not in b.events.seen
+
         assert a.events.messages() == []
         line = next(line for line in logs if line["event"] == "tls_refused" and line["door"] == "peer")
         assert line["reason"] == "wrong_name"
@@ -92,7 +103,8 @@ async def test_a_dialer_with_the_certificate_of_another_name_is_refused() -> Non
 @on_every_loop
 async def test_dialer_sends_nothing_to_an_unexpected_peer() -> None:
     async with tls_peers() as peers:
-        a, c = peers.node("a"), peers.node("c", peers={"a": ("127.0.0.1", 1)})
+        a = peers.node("a")
+        c = peers.node("c", peers={"a": UNREACHABLE})
         async with started(a, c):
             a.transport.add_peer("b", c.address)  # the right CA, another node
             await peers.wait_for_refusals("a", "peer_dial", "wrong_name", times=2)
@@ -111,8 +123,9 @@ async def test_foreign_expired_or_client_certificate_is_refused_for_peers() -> N
             "no_certificate": pki.context(),
             "version": pki.context(pki.node("b"), version_max="1.2"),
         }
+
         with capture_logs() as logs:
-            a = peers.node("a", peers={"b": ("127.0.0.1", 1)})
+            a = peers.node("a", peers={"b": UNREACHABLE})
             async with started(a):
                 for reason, context in cases.items():
                     context.check_hostname = False
@@ -124,6 +137,7 @@ async def test_foreign_expired_or_client_certificate_is_refused_for_peers() -> N
                             assert reply is None or isinstance(reply, framing.Refusal)
                         peer.writer.transport.abort()
                     await peers.wait_for_refusals("a", "peer", reason)
+
         assert a.events.seen == []
         details = {line["reason"]: line["detail"] for line in logs if line["event"] == "tls_refused"}
         assert details.keys() == cases.keys()
@@ -132,7 +146,8 @@ async def test_foreign_expired_or_client_certificate_is_refused_for_peers() -> N
 @on_every_loop
 async def test_both_sides_report_a_ca_mismatch() -> None:
     async with tls_peers() as peers:
-        a, b = peers.node("a"), peers.node("b", peers.foreign_pki.reloader("b"))
+        a = peers.node("a")
+        b = peers.node("b", peers.foreign_pki.reloader("b"))
         async with started(a, b):
             a.transport.add_peer("b", b.address)
             await peers.wait_for_refusals("a", "peer_dial", "unknown_ca")
@@ -143,12 +158,13 @@ async def test_both_sides_report_a_ca_mismatch() -> None:
 async def test_dialer_learns_of_certificate_refusal_after_its_handshake_completes() -> None:
     async with tls_peers() as peers:
         # b trusts both CAs and a only one. b's certificate is from the other; a checks it after b has finished.
-        a = peers.node("a", peers={"b": ("127.0.0.1", 1)})
+        a = peers.node("a", peers={"b": UNREACHABLE})
         cert, key = peers.foreign_pki.node("b")
         both = peers.foreign_pki.directory / "both.pem"
         both.write_bytes(peers.pki.ca.read_bytes() + peers.foreign_pki.ca.read_bytes())
         files = peers.pki.files("b")._replace(cert=str(cert), key=str(key), ca=str(both))
         b = peers.node("b", CertificateReloader(files, "b"))
+
         async with started(a, b):
             b.transport.add_peer("a", a.address)
             await peers.wait_for_refusals("a", "peer", "unknown_ca")
@@ -158,18 +174,19 @@ async def test_dialer_learns_of_certificate_refusal_after_its_handshake_complete
 @on_every_loop
 async def test_plaintext_and_tls_peers_cannot_connect() -> None:
     async with tls_peers() as peers:
-        a = peers.node("a", peers={"b": ("127.0.0.1", 1)})
-        plain = Node("b", peers={"a": ("127.0.0.1", 1)})
+        a = peers.node("a", peers={"b": UNREACHABLE})
+        plain = Node("b", peers={"a": UNREACHABLE})
         async with started(a, plain):
             plain.transport.add_peer("a", a.address)
             a.transport.add_peer("b", plain.address)
+
             await peers.wait_for_refusals("a", "peer", "not_tls")
-            while not sum(
-                n for (listener, _), n in peers.reloaders["a"].counts.refused.items() if listener == "peer_dial"
-            ):
+            counts = peers.reloaders["a"].counts
+            while not sum(count for (listener, _), count in counts.refused.items() if listener == "peer_dial"):
                 await asyncio.sleep(0.005)
             while plain.transport.stats.bad_frames == 0:
                 await asyncio.sleep(0.005)
+
         assert a.events.seen == []
         assert ("connected", "a") not in plain.events.seen
 
@@ -177,7 +194,8 @@ async def test_plaintext_and_tls_peers_cannot_connect() -> None:
 @on_every_loop
 async def test_garbage_truncated_and_replayed_handshakes_are_counted_and_dropped() -> None:
     async with tls_peers() as peers:
-        a, b = peers.node("a"), peers.node("b")
+        a = peers.node("a")
+        b = peers.node("b")
         async with started(a, b):
             a.transport.add_peer("b", b.address)
             # Relays and records the bytes that b sends to a.
@@ -202,6 +220,7 @@ async def test_garbage_truncated_and_replayed_handshakes_are_counted_and_dropped
             await b.events.until("connected", "a")
             assert b.transport.send("a", TimeoutNow(7))
             await a.events.until("message", "b", TimeoutNow(7))
+
             for sent, reason in (
                 (b"\x16\x03\x01\x02\x00" + os.urandom(512), "garbled"),
                 (bytes(recorded[:100]), "closed"),
@@ -215,9 +234,11 @@ async def test_garbage_truncated_and_replayed_handshakes_are_counted_and_dropped
                 with suppress(ConnectionError):
                     await reader.read()
                 writer.close()
+
             assert a.events.count("message") == 1
             assert b.transport.send("a", TimeoutNow(8))  # the real one was not disturbed
             await a.events.until("message", "b", TimeoutNow(8))
+
             server.close()
             await b.transport.close()
             await asyncio.gather(*(each for each in relays if each is not None))
@@ -226,7 +247,7 @@ async def test_garbage_truncated_and_replayed_handshakes_are_counted_and_dropped
 
 @on_every_loop
 async def test_restored_directory_is_accepted_and_truncated_frame_is_counted() -> None:
-    a = Node("a", peers={"b": ("127.0.0.1", 1)})
+    a = Node("a", peers={"b": UNREACHABLE})
     async with started(a):
         for incarnation in (5, 4, 6):
             peer = await RawPeer.dial(a.address)
@@ -237,6 +258,7 @@ async def test_restored_directory_is_accepted_and_truncated_frame_is_counted() -
             await peer.read_rest()  # until the node has closed its end too
             await peer.close()
         assert a.transport.stats.handshakes_refused == 0
+
         peer = await RawPeer.dial(a.address)
         peer.send_hello("b", identity="id-b2")
         assert isinstance(await peer.read_greeting(), framing.Hello)  # another directory has its own incarnations
@@ -245,6 +267,7 @@ async def test_restored_directory_is_accepted_and_truncated_frame_is_counted() -
         while a.transport.stats.truncated_frames == 0:
             await asyncio.sleep(0.005)
         assert a.events.messages() == []
+
         # Messages without a preceding hello, as from a recorded conversation, get no greeting.
         peer = await RawPeer.dial(a.address)
         peer.writer.write(framing.encode_message(TimeoutNow(1)))
@@ -255,7 +278,8 @@ async def test_restored_directory_is_accepted_and_truncated_frame_is_counted() -
 
 @on_every_loop
 async def test_peer_hanging_in_the_handshake_is_dropped_and_redialed() -> None:
-    original, limits.TLS_HANDSHAKE_S_MAX = limits.TLS_HANDSHAKE_S_MAX, 0.1  # type: ignore[misc]
+    original = limits.TLS_HANDSHAKE_S_MAX
+    limits.TLS_HANDSHAKE_S_MAX = 0.1  # type: ignore[misc]
     try:
         async with tls_peers() as peers:
             a = peers.node("a")
@@ -270,13 +294,16 @@ async def test_peer_hanging_in_the_handshake_is_dropped_and_redialed() -> None:
 
 async def test_close_during_handshakes_leaks_nothing() -> None:
     async with tls_peers() as peers:
-        sockets, tasks = open_sockets(), asyncio.all_tasks()
+        sockets = open_sockets()
+        tasks = asyncio.all_tasks()
         for turns in (*range(8), 20):
-            a, b = peers.node("a"), peers.node("b")
+            a = peers.node("a")
+            b = peers.node("b")
             async with started(a, b):
                 a.transport.add_peer("b", b.address)
                 b.transport.add_peer("a", a.address)
                 for _ in range(turns):
                     await asyncio.sleep(0)
+
             await asyncio.sleep(0)  # a closed transport releases its socket one iteration later
             assert (open_sockets() - sockets, asyncio.all_tasks() - tasks) == (set(), set()), f"after {turns} turns"

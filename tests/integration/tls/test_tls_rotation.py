@@ -42,7 +42,9 @@ class CertificateFiles:
 
     @property
     def server(self) -> ServerFiles:
-        return ServerFiles(str(self.cert), str(self.key), str(self.ca), "", "required", "1.3")
+        return ServerFiles(
+            str(self.cert), str(self.key), str(self.ca), client_ca="", client_auth="required", version_min="1.3"
+        )
 
     @property
     def tls(self) -> Tls:
@@ -89,13 +91,15 @@ async def test_new_handshakes_use_the_new_certificate_and_old_connections_contin
     context = pki.context(pki.client())
     reloader = reloader_for(files)
     async with https_server(reloader) as (_, port):
-        first = await certificate_serial(port, context)
+        first_serial = await certificate_serial(port, context)
         reader, writer = await asyncio.open_connection("127.0.0.1", int(port), ssl=context)
+
         with capture_logs() as logs:
             files.install(*pki.node("n1"))
             await eventually(lambda: reloader.counts.reloads["ok"] >= 1)
+
         assert [line["event"] for line in logs if line["log_level"] != "info"] == []
-        assert await certificate_serial(port, context) != first
+        assert await certificate_serial(port, context) != first_serial
         writer.write(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n")
         assert b"200 OK" in await reader.read(1_000)
         writer.close()
@@ -107,7 +111,8 @@ async def test_new_handshakes_use_the_new_certificate_and_old_connections_contin
     ["garbage", "key of another", "missing", "expired", "another name", "own CA not trusted"],
 )
 async def test_unusable_files_are_reported_once_and_old_certificates_kept(damage: str, tmp_path: Path) -> None:
-    pki, other = Pki(tmp_path / "ca"), Pki(tmp_path / "other")
+    pki = Pki(tmp_path / "ca")
+    other = Pki(tmp_path / "other")
     files = CertificateFiles(tmp_path / "n1", pki, "n1")
     good = tmp_path / "good"
     shutil.copytree(tmp_path / "n1", good)
@@ -115,8 +120,10 @@ async def test_unusable_files_are_reported_once_and_old_certificates_kept(damage
     reloader = reloader_for(files)
     alarm: list[str | None] = []
     reloader.on_problem = alarm.append
+
     async with https_server(reloader) as (_, port):
-        first = await certificate_serial(port, context)
+        first_serial = await certificate_serial(port, context)
+
         with capture_logs() as logs:
             if damage == "garbage":
                 _replace(files.cert, b"-----BEGIN CERTIFICATE-----\nnonsense\n")
@@ -133,18 +140,20 @@ async def test_unusable_files_are_reported_once_and_old_certificates_kept(damage
             await eventually(lambda: reloader.counts.reloads["failed"] == 1)
             for _ in range(3):
                 await reloader.refresh()
+
         warnings = [line for line in logs if line["event"] == "certificates_not_reloaded"]
         assert len(warnings) == 1
         assert str(tmp_path / "n1") in warnings[0]["problem"]
         assert len(alarm) == 1
         assert warnings[0]["problem"] in str(alarm[0])
-        assert await certificate_serial(port, context) == first
+        assert await certificate_serial(port, context) == first_serial
+
         # Once the files are fixed, they are used.
         for name in ("cert.pem", "key.pem", "ca.pem"):
             _replace(tmp_path / "n1" / name, (good / name).read_bytes())
         files.install(*pki.node("n1"))
         await eventually(lambda: reloader.counts.reloads["ok"] >= 1)
-        assert await certificate_serial(port, context) != first
+        assert await certificate_serial(port, context) != first_serial
         assert alarm[-1] is None
 
 
@@ -153,12 +162,14 @@ async def test_files_replaced_in_sequence_reload_without_warning(tmp_path: Path)
     files = CertificateFiles(tmp_path / "n1", pki, "n1")
     reloader = CertificateReloader(files.server, "n1", check_s=60.0, settle_s=0.3)
     cert, key = pki.node("n1")
+
     with capture_logs() as logs:
         _replace(files.cert, cert.read_bytes())
         refreshing = asyncio.ensure_future(reloader.refresh())
         await asyncio.sleep(0.1)  # within settle_s
         _replace(files.key, key.read_bytes())
         await refreshing
+
     assert reloader.counts.reloads == {"ok": 1, "failed": 0}
     assert all(line["log_level"] == "info" for line in logs)
 
@@ -168,6 +179,7 @@ async def test_refresh_now_reloads_immediately(tmp_path: Path) -> None:
     files = CertificateFiles(tmp_path / "n1", pki, "n1")
     reloader = CertificateReloader(files.server, "n1", check_s=3_600.0)
     reloader.start()
+
     files.install(*pki.node("n1"))
     reloader.refresh_now()
     await eventually(lambda: reloader.counts.reloads["ok"] == 1)
@@ -176,8 +188,10 @@ async def test_refresh_now_reloads_immediately(tmp_path: Path) -> None:
 
 async def test_client_survives_ca_rotation_through_a_bundle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "TLS_FILES_CHECK_S", 0.0)
-    old, new = Pki(tmp_path / "old"), Pki(tmp_path / "new")
-    files, client_files = CertificateFiles(tmp_path / "n1", old, "n1"), CertificateFiles(tmp_path / "me", old, "me")
+    old = Pki(tmp_path / "old")
+    new = Pki(tmp_path / "new")
+    files = CertificateFiles(tmp_path / "n1", old, "n1")
+    client_files = CertificateFiles(tmp_path / "me", old, "me")
     client_files.install(*old.client())
     reloader = reloader_for(files)
     async with https_server(reloader) as (endpoint, _), AsyncClient([endpoint], tls=client_files.tls) as client:
@@ -192,19 +206,24 @@ async def test_client_survives_ca_rotation_through_a_bundle(tmp_path: Path, monk
             await assert_served()
 
         await assert_served()
+
+        # Both sides trust both CAs, then get new certificates, and then drop the old CA.
         files.trust(old, new)
         await apply_step(1)
         client_files.trust(old, new)
         await assert_served()
+
         files.install(*new.node("n1"))
         await apply_step(2)
         client_files.install(*new.client())
         await assert_served()
+
         files.trust(new)
         await apply_step(3)
         client_files.trust(new)
         await assert_served()
         assert client.retries == 0
+
         # Anything that relies only on the old CA is now refused.
         with pytest.raises(CannotConnect, match="rejected this side's certificate"):
             async with AsyncClient([endpoint], tls=Tls(str(new.ca), *map(str, old.client())), timeout_s=1.0) as late:
@@ -216,7 +235,8 @@ async def test_a_client_whose_certificate_changes_closes_its_connections(
 ) -> None:
     monkeypatch.setattr(limits, "TLS_FILES_CHECK_S", 0.0)
     pki = Pki(tmp_path / "ca")
-    client_files, metrics = CertificateFiles(tmp_path / "me", pki, "me"), Metrics()
+    client_files = CertificateFiles(tmp_path / "me", pki, "me")
+    metrics = Metrics()
     client_files.install(*pki.client())
     async with (
         https_server(reloader_for(CertificateFiles(tmp_path / "n1", pki, "n1")), metrics) as (endpoint, _),
@@ -224,24 +244,27 @@ async def test_a_client_whose_certificate_changes_closes_its_connections(
     ):
         await asyncio.gather(*[client.get(b"k") for _ in range(5)])
         assert "kv_http_connections 5.0" in metrics.exposition("")[0].decode()
+
         client_files.install(*pki.client("again"))
         await client.get(b"k")
         await eventually(lambda: "kv_http_connections 1.0" in metrics.exposition("")[0].decode())
 
 
 async def test_client_reports_every_tls_refusal_as_not_sent(tmp_path: Path) -> None:
-    pki, foreign_pki = Pki(tmp_path / "ca"), Pki(tmp_path / "stranger")
+    pki = Pki(tmp_path / "ca")
+    foreign_pki = Pki(tmp_path / "stranger")
     files = CertificateFiles(tmp_path / "n1", pki, "n1")
     async with https_server(reloader_for(files)) as (endpoint, _):
         cases = {
             "not issued by a trusted CA": foreign_pki.tls("eve"),
-            "the other side rejected": pki.tls(),  # none
+            "the other side rejected": pki.tls(),  # no certificate
             "rejected this side's certificate": Tls(str(pki.ca), *map(str, foreign_pki.client())),
         }
         for words, tls in cases.items():
             async with AsyncClient([endpoint], tls=tls, timeout_s=0.3) as client:
                 with pytest.raises(CannotConnect, match=words):
                     await client.put(b"k", b"v")
+
     issued = authority.make_node(pki.directory, "n1", ["kv.example"], force=True)
     files.install(issued.cert, issued.key)
     async with (
@@ -257,10 +280,12 @@ def test_node_does_not_start_with_unusable_files(tmp_path: Path) -> None:
     files = CertificateFiles(tmp_path / "n1", pki, "n1")
     with pytest.raises(BadCertificates, match="this node is n2"):
         CertificateReloader(files.server, "n2")
+
     encrypted = tmp_path / "encrypted.pem"
     encrypted.write_bytes(with_passphrase(files.key))
     with pytest.raises(BadCertificates, match="without a passphrase"):
         CertificateReloader(files.server._replace(key=str(encrypted)), "n1")
+
     _replace(files.ca, files.cert.read_bytes())
     with pytest.raises(BadCertificates, match="none of a CA"):
         CertificateReloader(files.server, "n1")

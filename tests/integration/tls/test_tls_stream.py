@@ -73,6 +73,7 @@ async def serve_and_run(protocol: RecordingProtocol, client: ClientScript) -> No
         port = server.sockets[0].getsockname()[1]
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=pki.context())
         await protocol.connected.wait()
+
         try:
             await client(protocol, reader, writer)
         finally:
@@ -92,6 +93,7 @@ async def test_slow_reader_applies_backpressure_and_receives_everything() -> Non
         protocol.transport.write(LARGE_PAYLOAD)
         assert protocol.seen == ["pause"]
         assert protocol.transport.get_write_buffer_size() > len(LARGE_PAYLOAD) // 2
+
         assert await reader.readexactly(len(LARGE_PAYLOAD)) == LARGE_PAYLOAD
         await protocol.until(lambda: protocol.seen == ["pause", "resume"])
         assert protocol.transport.get_write_buffer_size() < 100_000
@@ -104,6 +106,7 @@ async def test_pausing_reads_loses_no_data() -> None:
     async def client(protocol: RecordingProtocol, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"first")
         await protocol.until(lambda: protocol.data == b"first")
+
         protocol.transport.pause_reading()
         assert not protocol.transport.is_reading()
         writer.write(LARGE_PAYLOAD)
@@ -111,6 +114,7 @@ async def test_pausing_reads_loses_no_data() -> None:
             await asyncio.sleep(0)
         held = len(protocol.data)
         assert held < 1 << 20  # at most the data that was already being delivered
+
         protocol.transport.resume_reading()
         await protocol.until(lambda: len(protocol.data) == 5 + len(LARGE_PAYLOAD))
         assert protocol.data[5:] == LARGE_PAYLOAD
@@ -125,6 +129,7 @@ async def test_close_flushes_buffered_data_before_eof() -> None:
         protocol.transport.close()
         assert protocol.transport.is_closing()
         protocol.transport.write(b"never")
+
         assert await reader.read() == LARGE_PAYLOAD
         writer.close()
         await protocol.lost.wait()
@@ -154,8 +159,10 @@ async def test_remote_eof_is_reported_and_closes_unless_kept_open() -> None:
 async def test_either_stream_may_half_close_first() -> None:
     with TemporaryDirectory() as directory:
         pki = Pki(Path(directory))
-        near_side, far_side = pki.reloader("a"), pki.reloader("b")
-        near, far = RecordingProtocol(half_close=True), RecordingProtocol(half_close=True)
+        near_side = pki.reloader("a")
+        far_side = pki.reloader("b")
+        near = RecordingProtocol(half_close=True)
+        far = RecordingProtocol(half_close=True)
         loop = asyncio.get_running_loop()
         listener = TlsListener("peer", far_side.peers, lambda: far, TlsCounts())
         server = await loop.create_server(listener, "127.0.0.1", 0)
@@ -163,36 +170,44 @@ async def test_either_stream_may_half_close_first() -> None:
         await loop.create_connection(lambda: dialing.stream, *server.sockets[0].getsockname()[:2])
         await dialing.wait_finished()
         await far.connected.wait()
+
         for here, there in ((near, far), (far, near)):
             here.transport.write(LARGE_PAYLOAD)
             await there.until(lambda there=there: len(there.data) == len(LARGE_PAYLOAD))  # type: ignore[misc]
+
         near.transport.write_eof()
         await far.until(lambda: "eof" in far.seen)
         far.transport.write(b"still")
         await near.until(lambda: near.data.endswith(b"still"))
+
         far.transport.close()
         await near.until(lambda: "eof" in near.seen)
         near.transport.close()
         await near.lost.wait()
         await far.lost.wait()
         assert near.seen[-1] == far.seen[-1] == "lost"
+
         server.close()
         await server.wait_closed()
 
 
 @on_every_loop
 async def test_application_data_does_not_count_toward_the_handshake_size_limit() -> None:
-    original, limits.TLS_HANDSHAKE_BYTES_MAX = limits.TLS_HANDSHAKE_BYTES_MAX, 2_000  # type: ignore[misc]
+    original = limits.TLS_HANDSHAKE_BYTES_MAX
+    limits.TLS_HANDSHAKE_BYTES_MAX = 2_000  # type: ignore[misc]
     try:
         with TemporaryDirectory() as directory:
             pki = Pki(Path(directory))
-            reloader, protocol = pki.reloader("n1"), RecordingProtocol()
+            reloader = pki.reloader("n1")
+            protocol = RecordingProtocol()
             listener = TlsListener("http", reloader.clients, lambda: protocol, reloader.counts)
             server = await asyncio.get_running_loop().create_server(listener, "127.0.0.1", 0)
             address = server.sockets[0].getsockname()[:2]
             reader, writer = await asyncio.open_connection(*address)
-            incoming, out = ssl.MemoryBIO(), ssl.MemoryBIO()
+            incoming = ssl.MemoryBIO()
+            out = ssl.MemoryBIO()
             client = pki.context().wrap_bio(incoming, out, server_hostname="localhost")
+
             while True:
                 try:
                     client.do_handshake()
@@ -200,6 +215,7 @@ async def test_application_data_does_not_count_toward_the_handshake_size_limit()
                 except ssl.SSLWantReadError:
                     writer.write(out.read())
                     incoming.write(await reader.read(65_536))
+
             for start in range(0, 1 << 19, 1 << 14):
                 client.write(LARGE_PAYLOAD[start : start + (1 << 14)])
             writer.write(out.read())  # the end of the handshake and half a MiB of data, in one write
@@ -207,12 +223,14 @@ async def test_application_data_does_not_count_toward_the_handshake_size_limit()
             assert protocol.data == LARGE_PAYLOAD[: 1 << 19]
             writer.close()
             await protocol.lost.wait()
+
             # An endless handshake is refused as garbled.
             reader, writer = await asyncio.open_connection(*address)
             writer.write(b"\x16\x03\x01\x3f\xff\x01\x00\xff\xff" + bytes(4_000))
             assert await reader.read() == b""
             assert reloader.counts.refused == {("http", "garbled"): 1}
             writer.close()
+
             server.close()
             await server.wait_closed()
             await listener.close()
@@ -233,11 +251,13 @@ async def test_tampered_record_ends_the_connection() -> None:
         await protocol.connected.wait()
         writer.write(b"good")
         await protocol.until(lambda: protocol.data == b"good")
+
         raw = writer.get_extra_info("socket")
         os.write(raw.fileno(), b"\x17\x03\x03\x00\x20" + os.urandom(32))
         await protocol.lost.wait()
         assert protocol.seen[-1] == "lost SSLError"
         assert bytes(protocol.data) == b"good"
+
         writer.transport.abort()
         server.close()
         await server.wait_closed()
