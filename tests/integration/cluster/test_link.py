@@ -80,8 +80,10 @@ async def test_data_and_eof_pass_in_both_directions(link: Link, target: Target) 
     writer.write(b"hello")
     target_reader, target_writer = await with_timeout(target.accepted.get())
     assert await with_timeout(target_reader.readexactly(5)) == b"hello"
+
     target_writer.write(b"welcome")
     assert await with_timeout(reader.readexactly(7)) == b"welcome"
+
     writer.close()
     assert await with_timeout(target_reader.read()) == b""
     assert link.pipes == set() or await with_timeout(wait_until_drained(link))
@@ -102,13 +104,19 @@ async def test_eof_from_the_target_is_forwarded(link: Link, target: Target) -> N
 
 
 async def test_connections_of_a_throttled_link_share_its_bandwidth(link: Link, target: Target) -> None:
-    link.bytes_per_s, now = 4e6, asyncio.get_running_loop().time
-    (_, bulk), (bulk_reader, _) = await dial(link), await with_timeout(target.accepted.get())
-    (_, small), (small_reader, _) = await dial(link), await with_timeout(target.accepted.get())
-    started, data = now(), bytes(range(250)) * 4_000
+    link.bytes_per_s = 4e6
+    now = asyncio.get_running_loop().time
+    _, bulk = await dial(link)
+    bulk_reader, _ = await with_timeout(target.accepted.get())
+    _, small = await dial(link)
+    small_reader, _ = await with_timeout(target.accepted.get())
+
+    started = now()
+    data = bytes(range(250)) * 4_000
     bulk.write(data)
     arriving = asyncio.ensure_future(bulk_reader.readexactly(len(data)))
     small.write(b"heartbeat")
+
     assert await with_timeout(small_reader.readexactly(9)) == b"heartbeat"
     assert not arriving.done()
     assert await with_timeout(arriving) == data
@@ -120,11 +128,13 @@ async def test_connections_of_a_throttled_link_share_its_bandwidth(link: Link, t
 async def test_stalled_link_buffers_data_and_delivers_it_in_order(link: Link, target: Target) -> None:
     reader, writer = await dial(link)
     target_reader, target_writer = await with_timeout(target.accepted.get())
+
     link.stall()
     writer.write(b"one")
     target_writer.write(b"back")
     assert await stays_silent(target_reader)
     assert await stays_silent(reader)
+
     writer.write(b"two")
     link.heal()
     assert await with_timeout(target_reader.readexactly(6)) == b"onetwo"
@@ -134,11 +144,13 @@ async def test_stalled_link_buffers_data_and_delivers_it_in_order(link: Link, ta
 async def test_connection_closed_while_stalled_delivers_its_data_then_eof(link: Link, target: Target) -> None:
     _, writer = await dial(link)
     target_reader, _ = await with_timeout(target.accepted.get())
+
     link.stall()
     writer.write(b"late")
     writer.close()
     await writer.wait_closed()
     assert await stays_silent(target_reader)
+
     link.heal()
     assert await with_timeout(target_reader.read()) == b"late"
 
@@ -149,6 +161,7 @@ async def test_a_connection_made_while_stalled_reaches_the_target_after_healing(
     writer.write(b"hello")
     await asyncio.sleep(QUIET_S)
     assert target.accepted.empty()
+
     link.heal()
     target_reader, _ = await with_timeout(target.accepted.get())
     assert await with_timeout(target_reader.readexactly(5)) == b"hello"
@@ -157,11 +170,13 @@ async def test_a_connection_made_while_stalled_reaches_the_target_after_healing(
 async def test_stall_buffer_is_bounded_and_data_is_intact_after_healing(link: Link, target: Target) -> None:
     _, writer = await dial(link)
     target_reader, _ = await with_timeout(target.accepted.get())
+
     link.stall()
     sent = bytes(range(256)) * (3 * limits.LINK_BUFFER_BYTES_MAX // 256)
     writer.write(sent)
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(writer.drain(), QUIET_S)
+
     link.heal()
     assert await with_timeout(target_reader.readexactly(len(sent))) == sent
 
@@ -172,13 +187,16 @@ async def test_reset_link_drops_and_refuses_connections_until_healed(link: Link,
     link.stall()
     writer.write(b"lost")
     await asyncio.sleep(QUIET_S)
+
     link.reset()
     for end in (reader, target_reader):
         with pytest.raises(ConnectionResetError):
             await with_timeout(end.read())
+
     again, _ = await dial(link)
     with pytest.raises(ConnectionResetError):
         await with_timeout(again.read())
+
     link.heal()
     _, writer = await dial(link)
     writer.write(b"anew")
@@ -189,6 +207,7 @@ async def test_reset_link_drops_and_refuses_connections_until_healed(link: Link,
 async def test_delayed_link_adds_latency_and_preserves_order(link: Link, target: Target) -> None:
     _, writer = await dial(link)
     target_reader, _ = await with_timeout(target.accepted.get())
+
     link.delay(0.15)
     loop = asyncio.get_running_loop()
     started = loop.time()
@@ -197,6 +216,7 @@ async def test_delayed_link_adds_latency_and_preserves_order(link: Link, target:
     writer.write(b"two")
     assert await with_timeout(target_reader.readexactly(6)) == b"onetwo"
     assert loop.time() - started >= 0.15
+
     link.heal()
     started = loop.time()
     writer.write(b"soon")
@@ -209,6 +229,7 @@ async def test_a_dead_target_ends_the_connection(target: Target) -> None:
     target.close()
     link = Link((HOST, 0), (HOST, port))
     await link.start()
+
     reader, _ = await dial(link)
     with suppress(ConnectionResetError):
         assert await with_timeout(reader.read()) == b""
@@ -222,9 +243,11 @@ async def test_peer_that_does_not_read_cannot_fill_the_proxy(link: Link, target:
     sock.setblocking(False)
     await asyncio.get_running_loop().sock_connect(sock, (HOST, link.port))
     _, target_writer = await with_timeout(target.accepted.get())
+
     target_writer.write(b"x" * (4 * limits.LINK_BUFFER_BYTES_MAX))
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(target_writer.drain(), 3 * QUIET_S)
+
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     sock.close()
     assert await with_timeout(wait_until_drained(link))
@@ -240,6 +263,7 @@ async def topology(tmp_path: Path) -> AsyncIterator[Topology]:
     directory.mkdir()
     created = Topology.create(directory, 3, proxy=True)
     created.save()
+
     running = asyncio.create_task(run(directory))
     while not (created.home(PROXIES_PROCESS) / "control").exists():
         assert not running.done(), running.exception()
@@ -252,10 +276,12 @@ async def topology(tmp_path: Path) -> AsyncIterator[Topology]:
 
 async def test_a_partition_is_shown_and_healed(topology: Topology) -> None:
     assert await asyncio.to_thread(faulty_links, topology) == []
+
     cut = await asyncio.to_thread(faults.partition, topology, "n1,n2|n3", one_way=True)
     assert cut == [("n1", "n3"), ("n2", "n3")]
     await asyncio.to_thread(faults.partition, topology, "n3|n1", one_way=True, reset=True)
     await asyncio.to_thread(faults.delay, topology, [("n1", "n2")], 20)
+
     links = {(link["from"], link["to"]): link for link in await asyncio.to_thread(faulty_links, topology)}
     assert {pair: (link["state"], link["delay_ms"]) for pair, link in links.items()} == {
         ("n1", "n3"): ("stalled", 0),
@@ -263,6 +289,7 @@ async def test_a_partition_is_shown_and_healed(topology: Topology) -> None:
         ("n3", "n1"): ("reset", 0),
         ("n1", "n2"): ("open", 20),
     }
+
     await asyncio.to_thread(faults.heal, topology)
     assert await asyncio.to_thread(faulty_links, topology) == []
 
@@ -272,6 +299,7 @@ async def test_link_forwards_to_its_node(topology: Topology) -> None:
     await listener.open(topology.node("n3").peer_port)
     port = int(topology.dial_address("n1", "n3").rpartition(":")[2])
     _, writer = await asyncio.open_connection(HOST, port)
+
     writer.write(b"hello")
     target_reader, _ = await with_timeout(listener.accepted.get())
     assert await with_timeout(target_reader.readexactly(5)) == b"hello"
@@ -308,6 +336,7 @@ async def test_cutting_link_forwards_a_byte_count_then_resets_both_ends(target: 
     try:
         reader, writer = await asyncio.open_connection(HOST, proxy.port)
         target_reader, target_writer = await target.accepted.get()
+
         writer.write(b"0123")
         if forward_bytes >= 4:
             assert await target_reader.readexactly(4) == b"0123"
@@ -316,12 +345,14 @@ async def test_cutting_link_forwards_a_byte_count_then_resets_both_ends(target: 
             target_writer.write(b"defg")
             with suppress(ConnectionError):
                 assert b"de".startswith(await reader.read(9))
+
         with suppress(ConnectionError):
             assert len(await target_reader.read()) <= forward_bytes
         async with asyncio.timeout(PATIENCE_S):
             while not (reader.at_eof() or reader.exception()):
                 with suppress(ConnectionError):
                     await reader.read()
+
         assert proxy.cuts_total == 1
         assert not proxy.pipes
         writer.close()

@@ -16,9 +16,10 @@ pytestmark = pytest.mark.root
 def test_total_packet_loss_blocks_connections_silently() -> None:
     if reason := why_no_nftables():
         pytest.skip(reason)
+
     with socket.create_server(("127.0.0.1", 0)) as listening:
         address = listening.getsockname()[:2]
-        loss = PacketLoss([address[1]], 100)
+        loss = PacketLoss([address[1]], percent=100)
         loss.start()
         try:
             with pytest.raises(TimeoutError):  # neither refused nor reset
@@ -35,7 +36,7 @@ async def test_the_sender_has_to_retransmit_a_dropped_packet() -> None:
     async with raw_listener() as (address, accepted), asyncio.timeout(PATIENCE_S):
         _, writer = await asyncio.open_connection(*address)
         receiver = await accepted.get()
-        loss = PacketLoss([address[1]], 100)
+        loss = PacketLoss([address[1]], percent=100)
         loss.start()
         writer.write(b"x")
         loss.stop()
