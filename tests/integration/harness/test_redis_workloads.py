@@ -19,7 +19,10 @@ from kvstore.client import AsyncClient
 from tests.support.fakes.scripted_redis import ScriptedRedisServer
 from tests.support.harness.recorded import parse_history
 
-OK, NIL, QUEUED, NO_ARRAY = b"+OK\r\n", b"$-1\r\n", b"+QUEUED\r\n", b"*-1\r\n"
+OK = b"+OK\r\n"
+NIL = b"$-1\r\n"
+QUEUED = b"+QUEUED\r\n"
+NO_ARRAY = b"*-1\r\n"
 EXEC_OK_REPLY = b"*1\r\n+OK\r\n"
 KEY = "register/0"
 
@@ -46,7 +49,8 @@ class RecordingWorker:
 @asynccontextmanager
 async def recording_worker(*script: bytes | None, seed: int = 0) -> AsyncIterator[RecordingWorker]:
     """A worker connected to a server that sends these replies."""
-    sink, server = io.BytesIO(), ScriptedRedisServer(*script)
+    sink = io.BytesIO()
+    server = ScriptedRedisServer(*script)
     context = WorkloadContext(Recorder(sink), {"n1": "http://127.0.0.1:1"}, seed, asyncio.Event(), protocols=("redis",))
     async with server.open() as client, AsyncClient(["http://127.0.0.1:1"]) as http:
         yield RecordingWorker(server, Worker(context, "register-0", "n1", http, random.Random(seed), client), sink)
@@ -74,6 +78,7 @@ async def test_write_is_recorded_as_ok_fail_or_info(reply: bytes | None, outcome
     async with recording_worker(reply, OK) as recording:
         await RedisRegister(recording.worker).write(KEY, 1, "quorum")
         assert (recording.last().outcome, recording.last().error, recording.last().revision) == (outcome, error, None)
+
         await RedisRegister(recording.worker).write(KEY, 2, "quorum")
         first, second = recording.history().operations
         assert (first.process == second.process) is (outcome != "info")
@@ -111,16 +116,20 @@ async def test_read_without_a_reply_observes_nothing(reply: bytes | None) -> Non
 @pytest.mark.parametrize(
     ("script", "outcome", "error", "last"),
     [
-        ([OK, bulk_reply(1), OK, QUEUED, EXEC_OK_REPLY], "ok", None, b"EXEC"),
-        ([OK, bulk_reply(1), OK, QUEUED, NO_ARRAY], "fail", UNMET, b"EXEC"),
-        ([OK, bulk_reply(3), OK], "fail", UNMET, b"UNWATCH"),
-        ([OK, None], "fail", "NothingWritten", b"GET register/0"),
-        ([b"-NOLEADER x\r\n", NIL], "fail", "NothingWritten", b"GET register/0"),
-        ([OK, bulk_reply(1), OK, QUEUED, None], "info", "ConnectionLost", b"EXEC"),
-        ([OK, bulk_reply(1), OK, QUEUED, b""], "info", "timeout", b"EXEC"),
-        ([OK, bulk_reply(1), OK, QUEUED, b"-UNKNOWNOUTCOME x\r\n"], "info", "timeout", b"EXEC"),
-        ([OK, bulk_reply(1), OK, QUEUED, b"-NOQUORUM x\r\n"], "fail", "no_quorum", b"EXEC"),
-        ([OK, bulk_reply(1), OK, b"-ERR x\r\n", b"-EXECABORT x\r\n"], "fail", "bad_request", b"EXEC"),
+        pytest.param([OK, bulk_reply(1), OK, QUEUED, EXEC_OK_REPLY], "ok", None, b"EXEC", id="swapped"),
+        pytest.param([OK, bulk_reply(1), OK, QUEUED, NO_ARRAY], "fail", UNMET, b"EXEC", id="changed after WATCH"),
+        pytest.param([OK, bulk_reply(3), OK], "fail", UNMET, b"UNWATCH", id="another value"),
+        pytest.param([OK, None], "fail", "NothingWritten", b"GET register/0", id="GET lost"),
+        pytest.param([b"-NOLEADER x\r\n", NIL], "fail", "NothingWritten", b"GET register/0", id="WATCH refused"),
+        pytest.param([OK, bulk_reply(1), OK, QUEUED, None], "info", "ConnectionLost", b"EXEC", id="EXEC lost"),
+        pytest.param([OK, bulk_reply(1), OK, QUEUED, b""], "info", "timeout", b"EXEC", id="EXEC unanswered"),
+        pytest.param(
+            [OK, bulk_reply(1), OK, QUEUED, b"-UNKNOWNOUTCOME x\r\n"], "info", "timeout", b"EXEC", id="unknown outcome"
+        ),
+        pytest.param([OK, bulk_reply(1), OK, QUEUED, b"-NOQUORUM x\r\n"], "fail", "no_quorum", b"EXEC", id="no quorum"),
+        pytest.param(
+            [OK, bulk_reply(1), OK, b"-ERR x\r\n", b"-EXECABORT x\r\n"], "fail", "bad_request", b"EXEC", id="aborted"
+        ),
     ],
 )
 async def test_compare_and_set_uses_watch_and_exec(
@@ -129,11 +138,8 @@ async def test_compare_and_set_uses_watch_and_exec(
     async with recording_worker(*script) as recording:
         await RedisRegister(recording.worker).cas(KEY, ReadResult(1), 2, "quorum")
         assert (recording.last().f, recording.last().value) == ("cas", [1, 2])
-        assert (recording.last().outcome, recording.last().error, recording.server.commands[-1]) == (
-            outcome,
-            error,
-            last,
-        )
+        assert (recording.last().outcome, recording.last().error) == (outcome, error)
+        assert recording.server.commands[-1] == last
 
 
 async def test_watch_is_cleared_when_its_key_cannot_be_read() -> None:
@@ -169,6 +175,7 @@ async def test_increment_records_the_counter_value_and_is_not_resent() -> None:
     async with recording_worker(b":7\r\n", None, b":9\r\n") as recording:
         for amount in (1, 2, 1):
             await redis.increment(recording.worker, "counter/redis/0", amount)
+
         assert [(op.outcome, op.value, op.shown) for op in recording.history().operations] == [
             ("ok", 1, {"stands": 7}),
             ("info", 2, 2),
@@ -211,17 +218,32 @@ async def _increment_twice(worker: Worker) -> None:
 @pytest.mark.parametrize(
     ("scenario", "right", "lie", "check"),
     [
-        (_write_and_read, [OK, OK, bulk_reply(2)], [OK, OK, bulk_reply(1)], "linearizable"),
-        (_write_and_read, [OK, OK, bulk_reply(2)], [OK, b"-NOQUORUM x\r\n", bulk_reply(2)], "linearizable"),
-        (
+        pytest.param(
+            _write_and_read, [OK, OK, bulk_reply(2)], [OK, OK, bulk_reply(1)], "linearizable", id="stale read"
+        ),
+        pytest.param(
+            _write_and_read,
+            [OK, OK, bulk_reply(2)],
+            [OK, b"-NOQUORUM x\r\n", bulk_reply(2)],
+            "linearizable",
+            id="refused write is read",
+        ),
+        pytest.param(
             _cas_twice,
             [OK, OK, bulk_reply(1), OK, QUEUED, EXEC_OK_REPLY, OK, bulk_reply(2), OK],
             [OK, OK, bulk_reply(1), OK, QUEUED, EXEC_OK_REPLY, OK, bulk_reply(1), OK, QUEUED, EXEC_OK_REPLY],
             "linearizable",
+            id="two swaps of one value",
         ),
-        (_read_at_one, [b"-NOQUORUM x\r\n", OK, NIL, OK], [b"-NOQUORUM x\r\n", OK, bulk_reply(1), OK], "at one"),
-        (_increment_twice, [b":1\r\n", b":2\r\n"], [b":1\r\n", b":1\r\n"], "counter"),
-        (_increment_twice, [None, b":2\r\n"], [None, b":3\r\n"], "counter"),
+        pytest.param(
+            _read_at_one,
+            [b"-NOQUORUM x\r\n", OK, NIL, OK],
+            [b"-NOQUORUM x\r\n", OK, bulk_reply(1), OK],
+            "at one",
+            id="refused write is read at one",
+        ),
+        pytest.param(_increment_twice, [b":1\r\n", b":2\r\n"], [b":1\r\n", b":1\r\n"], "counter", id="lost increment"),
+        pytest.param(_increment_twice, [None, b":2\r\n"], [None, b":3\r\n"], "counter", id="increment applied twice"),
     ],
 )
 async def test_only_a_server_with_wrong_replies_fails_the_check(

@@ -22,13 +22,15 @@ OPERATIONS = 40
 async def run_workload(name: str, endpoint: str) -> tuple[Verdict, History]:
     """Run the workload until OPERATIONS have succeeded, make its final reads, and check it."""
     sink = io.BytesIO()
-    context = WorkloadContext(Recorder(sink), {"n1": endpoint}, 1, asyncio.Event())
+    context = WorkloadContext(Recorder(sink), {"n1": endpoint}, seed=1, stop=asyncio.Event())
     workload = WORKLOADS[name](context, 2_000)
+
     load = asyncio.create_task(workload.run())
     while not load.done() and context.counts["ok"] < OPERATIONS:
         await asyncio.sleep(0.01)
     context.stop.set()
     await load
+
     await workload.prepare_final_reads()
     await workload.run_final_reads()
     history = parse_history(sink)
@@ -39,9 +41,9 @@ async def run_workload(name: str, endpoint: str) -> tuple[Verdict, History]:
 @pytest.mark.parametrize(
     ("error", "applied", "outcomes"),
     [
-        (StorageFull, False, ["fail", "ok"]),
-        (DeadlineExceeded, False, ["info", "ok"]),
-        (DeadlineExceeded, True, ["info", "fail"]),
+        pytest.param(StorageFull, False, ["fail", "ok"], id="refused"),
+        pytest.param(DeadlineExceeded, False, ["info", "ok"], id="timed out"),
+        pytest.param(DeadlineExceeded, True, ["info", "fail"], id="timed out but applied"),
     ],
 )
 async def test_bank_repeats_a_creation_that_did_not_succeed(endpoint, monkeypatch, error, applied, outcomes):
@@ -55,6 +57,7 @@ async def test_bank_repeats_a_creation_that_did_not_succeed(endpoint, monkeypatc
 
     monkeypatch.setattr(AsyncClient, "txn", fail_once)
     monkeypatch.setattr("kvjepsen.workloads.workload._REFUSED_PAUSE_S", 0)
+
     verdict, history = await run_workload("bank", endpoint)
     assert [op.outcome for op in history.operations if op.f == "create"] == outcomes
     assert verdict is Verdict.VALID
@@ -86,6 +89,7 @@ async def test_keys_of_an_earlier_run_are_refused_with_the_command_that_deletes_
     async with AsyncClient([endpoint]) as client:
         await client.put("bank/accounts/0", b"70")
         await client.publish("events/0", {"n": "1"})
+
     await require_unused_keys(Plan(workloads=("register",)), {"n1": endpoint}, NO_CREDENTIALS)
     with pytest.raises(BadPlan, match=r"begin with bank/, events/, .* kv delete --prefix events/ --all-types"):
         await require_unused_keys(Plan(workloads=("register", "bank", "events")), {"n1": endpoint}, NO_CREDENTIALS)
