@@ -37,7 +37,8 @@ from tests.support.steady import eventually
 
 __all__ = ["client", "hosts"]
 
-SUCCESS, FAILED = DeploymentStatus.SUCCESS, DeploymentStatus.FAILED
+SUCCESS = DeploymentStatus.SUCCESS
+FAILED = DeploymentStatus.FAILED
 
 
 def project_code(directory: Path, version: str) -> Code:
@@ -56,9 +57,11 @@ async def run_one_off(client: AsyncClient, name: str, script: str) -> tuple[int,
 async def test_services_of_an_application_share_code_secrets_and_releases(
     client: AsyncClient, hosts: Callable, node: HttpFixture, tmp_path: Path
 ) -> None:
-    web, back = await hosts("web", ("shop",)), await hosts("back", ("worker",))
+    web = await hosts("web", services=("shop",))
+    back = await hosts("back", services=("worker",))
     await eventually(lambda: {b"fleet/status/web", b"fleet/status/back"} <= node.store.records.keys())
-    deployments, migrations = Deployments(client), tmp_path / "migrations"
+    deployments = Deployments(client)
+    migrations = tmp_path / "migrations"
     await deployments.configure("shop", {"PASSWORD": Value("hunter2", encrypted=True)})
     spec = replace(
         SLEEPER,
@@ -68,6 +71,7 @@ async def test_services_of_an_application_share_code_secrets_and_releases(
         ports=("metrics",),
     )
     specs = {"shop": spec, "worker": spec}
+
     assert await deployments.deploy_application(specs, project_code(tmp_path, "v1")) == {"shop": 1, "worker": 1}
     assert await final_status(deployments, "worker", 1) is SUCCESS
     for host, task_id in ((web, "shop-1-1"), (back, "worker-1-1")):
@@ -85,6 +89,7 @@ async def test_services_of_an_application_share_code_secrets_and_releases(
     )
     assert await final_status(deployments, "shop", 3) is FAILED
     assert (await deployments.history("shop"))[-1].reason == "service worker: worker-3-1 on back: ended with status 3"
+
     assert await final_status(deployments, "shop", await deployments.rollback("worker")) is SUCCESS
     assert (await deployments._store.release("shop", 4)).change.startswith("rollback to 1, which already serves")
     assert migrations.read_text().split() == ["v1", "broken", "v3"]  # once each, and not for a rollback
@@ -95,17 +100,18 @@ async def test_one_off_command_runs_in_the_serving_release(
     client: AsyncClient, hosts: Callable, node: HttpFixture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "FLEET_LOG_RESPONSE_BYTES_MAX", 1_000)
-    one, deployments = await hosts("one"), Deployments(client)
+    one = await hosts("one")
+    deployments = Deployments(client)
     with pytest.raises(NotFound, match="no release of 'shop' is complete"):
         await run_one_off(client, "shop", "true")
+
     await deployments.configure("shop", {"COLOR": Value("blue")})
     await deployments.deploy("shop", SLEEPER, code=project_code(tmp_path, "v1"))
     assert await final_status(deployments, "shop", 1) is SUCCESS
+
     numbers = "".join(f"{number}\n" for number in range(1, 801)).encode()
-    assert await run_one_off(client, "shop", "cat version; echo $COLOR >&2; seq 800; exit 7") == (
-        7,
-        b"v1\nblue\n" + numbers,
-    )
+    status, output = await run_one_off(client, "shop", "cat version; echo $COLOR >&2; seq 800; exit 7")
+    assert (status, output) == (7, b"v1\nblue\n" + numbers)
 
     script = f"trap 'touch {tmp_path}/ended; exit' TERM; touch {tmp_path}/begun; sleep 1000 & wait"
     interrupted = asyncio.create_task(run_one_off(client, "shop", script))
@@ -118,6 +124,7 @@ async def test_one_off_command_runs_in_the_serving_release(
     scheduled = ScheduledRuns(client, "one", lambda: "a", ("*",), tmp_path, RUN_AS, one.assignments.task_in_release)
     await scheduled.start()
     one.stack.push_async_callback(scheduled.stop)
+
     program = Program(command=f"echo $(cat version) $COLOR $SCHEDULE > {tmp_path}/seen")
     await schedules_table(client).put("tidy", Schedule(cron="0 0 1 1 *", program=program, service="shop"))
     await last_runs_table(client).put("tidy", Run(due_ms=1, state=RunState.DUE))
@@ -130,12 +137,14 @@ async def test_bundles_are_removed_with_their_releases(
 ) -> None:
     monkeypatch.setattr(limits, "FLEET_BUNDLES_KEPT", 2)
     monkeypatch.setattr(bundles, "_PART_BYTES", 50)
-    deployments, codes = Deployments(client), [project_code(tmp_path, f"v{number}") for number in range(5)]
+    deployments = Deployments(client)
+    codes = [project_code(tmp_path, f"v{number}") for number in range(5)]
     await bundles.upload(client, "shop", codes[0].bundle, codes[0].archive)  # by a command that was interrupted
     for code in codes[1:]:
         await deployments.deploy("shop", SLEEPER, code=code)
-        await rollouts_table(client).put("shop", Rollout(1))
+        await rollouts_table(client).put("shop", Rollout(good=1))
     await deployments.configure("shop", {"A": Value("b")})
+
     assert [entry.row.version[-2:] async for entry in releases_table(client).scan("shop/")] == ["v1", "v3", "v4", "v4"]
     for number, code in enumerate(codes):
         if number in (0, 2):
@@ -143,6 +152,7 @@ async def test_bundles_are_removed_with_their_releases(
                 await bundles.download(client, "shop", code.bundle)
         else:
             assert await bundles.download(client, "shop", code.bundle) == code.archive
+
     await deployments.remove("shop")
     assert not [key for key in node.store.records if key.startswith(b"fleet/bundle/")]
 
@@ -154,6 +164,7 @@ async def test_application_cannot_be_split(client: AsyncClient) -> None:
     assert await deployments.deploy("worker", replace(SLEEPER, command="other")) == 3
     assert [service.release for service, _ in (await deployments.services()).values()] == [3, 3]
     assert (await deployments.configured("shop"), (await deployments.spec("shop")).command) == (1, SLEEPER.command)
+
     for specs, message in (
         ({"shop": SLEEPER}, "'worker' is a service of 'shop' and would be left behind"),
         ({"blog": SLEEPER, "worker": SLEEPER}, "'worker' is a service of the application 'shop'"),
@@ -164,8 +175,10 @@ async def test_application_cannot_be_split(client: AsyncClient) -> None:
             await deployments.deploy_application(specs)
     with pytest.raises(BadRequest, match="first remove worker"):
         await deployments.remove("shop")
+
     claim = Release(SLEEPER, 0, config=1, app="shop", members={"shop": 3, "worker": 3, "blog": 1})
     assert (await is_member(client, "worker/3", claim), await is_member(client, "blog/1", claim)) == (True, False)
+
     await deployments.remove("worker")
     assert await deployments.deploy_application({"shop": SLEEPER}) == {"shop": 4}
 

@@ -36,7 +36,8 @@ def installed_packages(environment: Path) -> dict[str, str]:
 async def install_like_a_host(tmp_path, source, settings=None, **options) -> dict[str, str]:
     code = await projects.build(str(source), **options)
     bundles.unpack(code.archive, tmp_path / "release", None)
-    environment, wheels = Environment(code.requirements, None), tmp_path / "release" / bundles.WHEELS_DIR
+    environment = Environment(code.requirements, user=None)
+    wheels = tmp_path / "release" / bundles.WHEELS_DIR
     commands = await Environments(tmp_path / "host").make(
         environment, wheels, installers.index_variables(settings or {})
     )
@@ -66,13 +67,12 @@ async def test_workspace_member_is_installed_with_siblings_groups_and_locked_ver
         for command in (["init"], ["add", "."], ["commit", "-m", "first"]):
             git(root, *command)
         source = f"git+{root.as_uri()}#subdirectory=packages/api"
+
     deployed = await install_like_a_host(tmp_path, source, groups=["prod"])
     run(root / "packages/api", installers.uv(), "sync", "--no-dev", "--group=prod", "--python", sys.executable)
-    assert (
-        deployed
-        == installed_packages(root / ".venv")
-        == {"api": "0.1", "common": "0.1", "tools": "1.0", "server": "1.0"}
-    )
+
+    expected = {"api": "0.1", "common": "0.1", "tools": "1.0", "server": "1.0"}
+    assert deployed == installed_packages(root / ".venv") == expected
 
 
 @pytest.mark.long
@@ -88,6 +88,7 @@ async def test_requirements_are_parsed_like_pip(tmp_path, index, monkeypatch, in
     files = package("libs/tools", "tools") | package("libs/more", "more") | {"requirements.txt": requirements}
     folder = write(tmp_path / "shop", files)
     assert "hunter2" not in (await projects.build(str(folder))).requirements
+
     deployed = await install_like_a_host(tmp_path, folder)
     assert deployed == install_with_pip(tmp_path, folder)
     assert deployed.keys() == {"first", "second", "tools", "more", "private"}
@@ -112,8 +113,10 @@ async def test_build_is_clean_and_leaves_the_folder_untouched(tmp_path, index, r
     if repository:
         git(folder, "init")
     before = sorted(folder.rglob("*"))
+
     bundle = zipfile.ZipFile(io.BytesIO((await projects.build(str(folder), include=["src/*.js"])).archive))
     wheel = zipfile.ZipFile(bundle.open("wheels/shop-0.1-py3-none-any.whl"))
+
     assert sorted(name for name in wheel.namelist() if "/" not in name) == ["app.js", "shop.py"]
     assert sorted(folder.rglob("*")) == before
 
@@ -133,6 +136,7 @@ def project_tools(tmp_path_factory) -> Path:
 async def test_poetry_and_pipenv_projects_get_their_locked_packages(project_tools, tmp_path, index, tool):
     for name, *requires in (["web", "tools"], ["tools"], ["server"], ["tester"]):
         index.add(name, "1.0", *requires)
+
     if tool == "poetry":
         groups = (
             '[tool.poetry.group.prod.dependencies]\nserver = "*"\n[tool.poetry.group.dev.dependencies]\ntester = "*"'
@@ -144,11 +148,13 @@ async def test_poetry_and_pipenv_projects_get_their_locked_packages(project_tool
         text = '[packages]\nweb = "*"\n[prod]\nserver = "*"\n[dev-packages]\ntester = "*"'
         files = {"Pipfile": f'[[source]]\nname = "own"\nurl = "{index.url}"\nverify_ssl = false\n{text}'}
         install = ["sync", "--categories", "packages prod"]
+
     folder = write(tmp_path / "shop", files)
     run(folder, sys.executable, "-m", "venv", "--without-pip", tmp_path / "own")
     active = {"VIRTUAL_ENV": str(tmp_path / "own"), "POETRY_KEYRING_ENABLED": "false"}
     run(folder, project_tools / tool, "lock", **active)
     index.add("tools", "2.0")
+
     deployed = await install_like_a_host(tmp_path, folder, groups=["prod"])
     run(folder, project_tools / tool, *install, **active)
     assert deployed == installed_packages(tmp_path / "own") == {"web": "1.0", "tools": "1.0", "server": "1.0"}

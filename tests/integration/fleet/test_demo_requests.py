@@ -35,4 +35,5 @@ async def test_truncated_response_is_a_failure_unless_its_instance_was_killed(ki
                 requests.kill(instance.pid)
             async with requests.running():
                 await eventually(lambda: requests.succeeded and (requests.interrupted or requests.failed))
+
     assert (requests.interrupted, len(requests.failed)) == (interrupted, failed)

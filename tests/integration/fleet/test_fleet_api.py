@@ -90,7 +90,11 @@ async def test_invalid_requests_are_refused_like_in_the_store(api_url: str) -> N
 
 @pytest.mark.parametrize(
     "headers",
-    [{"Origin": "http://evil.example"}, {"Sec-Fetch-Site": "cross-site"}, {"Host": "evil.example"}],
+    [
+        pytest.param({"Origin": "http://evil.example"}, id="Origin"),
+        pytest.param({"Sec-Fetch-Site": "cross-site"}, id="Sec-Fetch-Site"),
+        pytest.param({"Host": "evil.example"}, id="Host"),
+    ],
 )
 async def test_requests_from_web_pages_are_refused(api_url: str, headers: dict[str, str]) -> None:
     async with aiohttp.ClientSession() as http, http.get(f"{api_url}/v1/services", headers=headers) as answer:
@@ -102,9 +106,11 @@ async def test_long_poll_returns_on_the_next_change(api_url: str, agent: Agent, 
         async with http.get(f"{api_url}/v1/services/shop") as answer:
             index = answer.headers["KV-Index"]
             assert await answer.json() == {"service": "shop", "instances": []}
+
         waiting = asyncio.create_task(_get_json(http, f"{api_url}/v1/services/shop?index={index}&wait=30"))
         await agent_client.register("a", {"service_name": "shop", "port": service_port, "check": {"tcp": True}})
         assert [each["id"] for each in (await waiting)["instances"]] == ["a"]
+
         await eventually(lambda: agent.registry.service("shop").healthy)
         targets = await _get_json(http, f"{api_url}/v1/targets?service=shop")
         assert targets == [
@@ -113,6 +119,7 @@ async def test_long_poll_returns_on_the_next_change(api_url: str, agent: Agent, 
                 "labels": {"service": "shop", "instance_id": "a", "host": "one", "tags": ""},
             }
         ]
+
         assert (await agent_client.maintain("a", "disk")).maintenance == "disk"
         await eventually(lambda: not agent.registry.service("shop").healthy)
         assert not (await agent_client.service("shop"))[0].usable
@@ -133,6 +140,7 @@ async def test_consul_clients_find_services(api_url: str, agent: Agent, service_
         await eventually(lambda: "one" in agent._instance_rows and agent._instance_rows["one"].row.instances[0].healthy)
         server = await _serve(ConsulApi(agent, "dc1").application)
         consul = f"http://127.0.0.1:{server.listener.address[1]}/v1"
+
         assert await _get_json(http, f"{consul}/catalog/services") == {"shop": ["blue"]}
         async with http.get(f"{consul}/health/service/shop?passing=1&tag=blue&dc=dc1&stale=") as answer:
             (found,) = await answer.json()
@@ -140,13 +148,16 @@ async def test_consul_clients_find_services(api_url: str, agent: Agent, service_
             assert answer.headers["X-Consul-KnownLeader"] == "true"
         assert (found["Service"]["Address"], found["Service"]["Port"]) == ("127.0.0.1", service_port)
         assert [(each["CheckID"], each["Status"]) for each in found["Checks"]] == [("service:a", "passing")]
+
         waiting = asyncio.create_task(_get_json(http, f"{consul}/health/service/shop?passing&index={index}&wait=30s"))
         await agent_client.maintain("a", "disk")
         assert await waiting == []
         (state,) = await _get_json(http, f"{consul}/health/state/critical")
         assert (state["ServiceID"], state["Output"]) == ("a", "disk")
+
         for zone, services in (("a", {"shop": ["blue"]}), ("b", {})):
             assert await _get_json(http, f"{consul}/catalog/services?node-meta=zone:{zone}&wait=5m0s") == services
+
         for invalid in (
             "catalog/nodes?filter=Node==a",
             "health/service/shop?passing=maybe",
@@ -168,6 +179,7 @@ async def test_first_instance_changes_the_consul_index(api_url: str, agent: Agen
             assert await answer.json() == []
             index = answer.headers["X-Consul-Index"]
         assert int(index) > 0
+
         waiting = asyncio.create_task(http.get(f"{url}?index={index}&wait=30s"))
         await agent_client.register("a", {"service_name": "shop", "port": service_port, "check": {"tcp": True}})
         async with await waiting as answer:
@@ -202,6 +214,7 @@ async def test_agent_that_never_reached_the_store_responds_with_errors(
     async with TestClient(TestServer(AgentApi(agent).application)) as http:
         for path in ("targets", "services", "services/shop"):
             assert (await http.get(f"/v1/{path}")).status == 503
+
     async with TestClient(TestServer(ConsulApi(agent, "dc1").application)) as http:
         response = await http.get("/v1/catalog/services")
         assert (response.status, await response.text()) == (500, "No cluster leader")

@@ -19,7 +19,8 @@ class ServerUnderTest:
     """A server whose route /held responds once `release` is set."""
 
     def __init__(self, **options) -> None:
-        self.entered, self.release = asyncio.Event(), asyncio.Event()
+        self.entered = asyncio.Event()
+        self.release = asyncio.Event()
         application = web.Application()
         application.add_routes([web.get("/", self._respond_at_once), web.get("/held", self._respond_when_released)])
         self.server = HttpServer(application, ("127.0.0.1", 0), **options)
@@ -72,10 +73,13 @@ async def test_a_connection_beyond_a_limit_is_refused_until_another_ends(
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_CONNECTIONS_MAX", total)
     async with running_server(per_address=per_address) as served:
-        first, _ = await served.accepted_connection(), await served.accepted_connection()
+        first = await served.accepted_connection()
+        _ = await served.accepted_connection()
+
         refusal = await (await served.connect()).reply()
         assert (refusal.status, refusal.headers["Retry-After"]) == (429, "1")
         assert (refusal.json["code"], refusal.json["detail"]) == ("overloaded", detail)
+
         first.writer.close()
         await eventually(lambda: served.server.listener.connections == 1)
         await served.accepted_connection()
@@ -83,10 +87,13 @@ async def test_a_connection_beyond_a_limit_is_refused_until_another_ends(
 
 async def test_while_draining_each_connection_gets_one_more_response() -> None:
     async with running_server(drain_s=LONG_TIMEOUT_S) as served:
-        idle, busy = await served.accepted_connection(), await served.busy_connection()
+        idle = await served.accepted_connection()
+        busy = await served.busy_connection()
+
         closed = asyncio.create_task(served.server.close())
         await eventually(lambda: served.server.closing)
         served.release.set()
+
         for conn, response, body in (
             (idle, await idle.request("GET", "/"), b"ok"),
             (busy, await busy.reply(), b"released"),

@@ -81,7 +81,7 @@ def environments(tmp_path, monkeypatch):
 
 
 async def test_environment_is_not_complete_before_it_is_synced(environments, monkeypatch):
-    environment = Environment("shop==1", None)
+    environment = Environment("shop==1", user=None)
     with monkeypatch.context() as patch:
         patch.setattr(markers, "sync_file_system", Mock(side_effect=OSError(errno.EIO, "the sync has failed")))
         with pytest.raises(OSError, match="the sync has failed"):
@@ -99,14 +99,14 @@ async def test_download_cache_is_dropped_only_if_the_host_went_down_before_its_s
     cache = tmp_path / "cache-0"
     cache.mkdir()
     if finished:
-        await environments.make(Environment("shop==1", None))
+        await environments.make(Environment("shop==1", user=None))
     else:
         with monkeypatch.context() as patch:
             patch.setattr(environments, "_install", AsyncMock(side_effect=CannotInstall("interrupted")))
             with pytest.raises(CannotInstall):
-                await environments.make(Environment("shop==1", None))
+                await environments.make(Environment("shop==1", user=None))
     if rebooted:
         monkeypatch.setattr("kvcluster.processes.boot_id", lambda: "the next boot")
 
-    await environments.make(Environment("shop==2", None))
+    await environments.make(Environment("shop==2", user=None))
     assert cache.exists() == (finished or not rebooted)

@@ -45,7 +45,7 @@ ENDED_STATUS = Status("ended")
 
 async def record_as_complete(client: AsyncClient, *numbers: int) -> None:
     """Record these releases as deployed, as a controller would."""
-    done = tuple(Deployment(number, "", SUCCESS, 0, 0) for number in numbers)
+    done = tuple(Deployment(number, "", SUCCESS, created_at_ms=0, updated_at_ms=0) for number in numbers)
     await rollouts_table(client).put("shop", Rollout(numbers[-1], done))
 
 
@@ -64,15 +64,14 @@ async def test_a_rollback_changes_the_code_and_keeps_the_settings(client: AsyncC
     await record_as_complete(client, 1, 2)
     with pytest.raises(NotFound, match="no recent release of 'shop' has other code.*kv config rollback"):
         await deployments.rollback("shop")
+
     await deployments.deploy("shop", spec, requirements="shop==2.0 \\\n    --hash=sha256:00\n")
     await deployments.configure("shop", {"PASSWORD": Value("new")})
     await record_as_complete(client, 1, 2, 3, 4)
     rollback = await deployments._store.release("shop", await deployments.rollback("shop"))
-    assert (rollback.version, rollback.config, rollback.change) == (
-        "shop==1.0",
-        2,
-        "rollback to 2: packages: shop 2.0 -> 1.0",
-    )
+    assert (rollback.version, rollback.config) == ("shop==1.0", 2)
+    assert rollback.change == "rollback to 2: packages: shop 2.0 -> 1.0"
+
     explicit_rollback = await deployments._store.release("shop", await deployments.rollback("shop", 2))
     assert (explicit_rollback.config, explicit_rollback.change) == (1, "rollback to 2: settings: PASSWORD")
     assert explicit_rollback.deployed_by
@@ -81,14 +80,18 @@ async def test_a_rollback_changes_the_code_and_keeps_the_settings(client: AsyncC
 async def test_rollback_runs_release_command_only_for_a_never_completed_release(
     client: AsyncClient,
 ) -> None:
-    deployments, failed = Deployments(client), DeploymentStatus.FAILED
+    deployments = Deployments(client)
+    failed = DeploymentStatus.FAILED
     for number in range(1, 7):
         await deployments.deploy("shop", replace(SLEEPER, command=f"v{number}", release="migrate"))
     history = {2: SUCCESS, 3: failed, 5: SUCCESS, 6: failed}  # 1 is older than the history; 4 never started
-    await rollouts_table(client).put("shop", Rollout(5, tuple(Deployment(n, "", s, 0, 0) for n, s in history.items())))
-    rollbacks = {
-        n: await deployments._store.release("shop", await deployments.rollback("shop", n)) for n in range(1, 7)
-    }
+    past = tuple(Deployment(number, "", status, created_at_ms=0, updated_at_ms=0) for number, status in history.items())
+    await rollouts_table(client).put("shop", Rollout(good=5, deployments=past))
+
+    rollbacks = {}
+    for target in range(1, 7):
+        rollbacks[target] = await deployments._store.release("shop", await deployments.rollback("shop", target))
+
     assert [number for number, release in rollbacks.items() if not release.repeated] == [3, 4, 6]
 
 
@@ -98,7 +101,7 @@ async def test_redeploying_counts_as_a_change_if_the_first_deployment_failed(
 ) -> None:
     deployments = Deployments(client)
     await deployments.deploy("shop", SLEEPER)
-    first = Deployment(1, "", SUCCESS if good else DeploymentStatus.FAILED, 0, 0)
+    first = Deployment(1, "", SUCCESS if good else DeploymentStatus.FAILED, created_at_ms=0, updated_at_ms=0)
     await rollouts_table(client).put("shop", Rollout(good, (first,)))
     assert (await deployments._store.release("shop", await deployments.deploy("shop", SLEEPER))).change == change
 
@@ -106,17 +109,18 @@ async def test_redeploying_counts_as_a_change_if_the_first_deployment_failed(
 @pytest.mark.parametrize("route", ["shop.example/api", "SHOP.example/api/", "own.example"])
 async def test_a_route_belongs_to_one_service(client: AsyncClient, route: str) -> None:
     deployments = Deployments(client)
-    own = ServiceInstance("own-1", "own", "127.0.0.1", 1, 0, metadata={"route": "own.example"})
+    own = ServiceInstance("own-1", "own", "127.0.0.1", 1, created_at_ms=0, metadata={"route": "own.example"})
     await rows.instances_table(client).put("one", HostInstances((own,)))
     for _ in range(2):
         await deployments.deploy("shop", replace(SLEEPER, route="shop.example/api"))
+
     with pytest.raises(BadRequest, match=f"belongs to the service '{route.split('.')[0].lower()}'"):
         await deployments.deploy("blog", replace(SLEEPER, route=route))
     await deployments.deploy("blog", replace(SLEEPER, route="shop.example"))
 
 
 async def test_release_unreadable_by_an_older_agent_is_refused(client: AsyncClient) -> None:
-    await rows.hosts_table(client).put("old", rows.Host("127.0.0.1", "a", "0.6.0", 0))
+    await rows.hosts_table(client).put("old", rows.Host("127.0.0.1", agent="a", version="0.6.0", started_at_ms=0))
     deployments = Deployments(client)
     await deployments.deploy("shop", SLEEPER)
     with pytest.raises(BadRequest, match="'stop_signal' needs agents of version 0.7 or later, and 'old' runs 0.6.0"):
@@ -126,10 +130,16 @@ async def test_release_unreadable_by_an_older_agent_is_refused(client: AsyncClie
 @pytest.mark.parametrize(
     ("spec", "exact"),
     [
-        (ServiceSpec(command="serve $PORT", port=8000), True),
-        (ServiceSpec(command="serve $PORT --timeout 80000", port=8000, route="/"), False),
-        (ServiceSpec(command=("serve", "-b", "0.0.0.0:8000"), port=8000, route="/"), True),
-        (ServiceSpec(command="serve 0"), False),
+        pytest.param(ServiceSpec(command="serve $PORT", port=8000), True, id="no route"),
+        pytest.param(
+            ServiceSpec(command="serve $PORT --timeout 80000", port=8000, route="/"),
+            False,
+            id="route and a similar number",
+        ),
+        pytest.param(
+            ServiceSpec(command=("serve", "-b", "0.0.0.0:8000"), port=8000, route="/"), True, id="port in the command"
+        ),
+        pytest.param(ServiceSpec(command="serve 0"), False, id="no port"),
     ],
 )
 def test_port_is_fixed_if_clients_or_the_command_depend_on_it(spec: ServiceSpec, exact: bool) -> None:
@@ -141,14 +151,16 @@ def test_no_process_is_started_on_an_occupied_port(tmp_path) -> None:
     runner = Runner(agent, tmp_path)
     with socket.create_server(("127.0.0.1", free_ports(1)[0])) as listener:
         port = listener.getsockname()[1]
-        exact, before = Assignment("shop", Program(), port), ServiceInstance("shop-2-1", "shop", "127.0.0.1", port, 0)
+        exact = Assignment("shop", Program(), port)
+        before = ServiceInstance("shop-2-1", "shop", "127.0.0.1", port, created_at_ms=0)
+
         assert runner._choose_port("shop-2-1", replace(exact, exact_port=False), None, ENDED_STATUS) > port
-        assert (
-            runner._choose_port("shop-2-1", replace(exact, port=0), before, ENDED_STATUS) != port
-        )  # after a power cut
+        # After a power cut, the instance has ended and another program has its port.
+        assert runner._choose_port("shop-2-1", replace(exact, port=0), before, ENDED_STATUS) != port
         assert runner._choose_port("shop-2-1", replace(exact, port=0), before, Status("running")) == port
         with pytest.raises(PortInUse, match=f"port {port} is in use by another program"):
             runner._choose_port("shop-2-1", exact, before, ENDED_STATUS)
+
         runner.supervisor.status = lambda _: Status("waiting")
         assert runner._has_lost_port(before, Status("waiting"))
         agent.instances = [replace(before, id="shop-1-1")]
@@ -179,22 +191,24 @@ async def test_a_full_disk_on_one_host_and_restarts_are_reported(
     client: AsyncClient, hosts: Callable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert await services(client) is None
-    full, other = await hosts("full"), await hosts("other")
+    full = await hosts("full")
+    other = await hosts("other")
     await wait_until_placeable(full, other)
     monkeypatch.setattr(
         full.assignments._file, "path", Mock(**{"with_name.side_effect": OSError(errno.ENOSPC, "full")})
     )
     monkeypatch.setattr("kvfleet.host.local_state.write_atomically", lambda path, *_, **__: path.with_name("x"))
+
     deployments = Deployments(client)
-    assert (
-        await final_status(deployments, "shop", await deployments.deploy("shop", replace(SLEEPER, replicas=2)))
-        is SUCCESS
-    )
+    release = await deployments.deploy("shop", replace(SLEEPER, replicas=2))
+    assert await final_status(deployments, "shop", release) is SUCCESS
     assert (len(full.pids()), len(other.pids())) == (0, 2)
+
     os.kill(other.pids()["shop-1-1"], signal.SIGKILL)
     fleet = await wait_for_overview(client, lambda fleet: fleet.services["shop"].restarts)
     assert (fleet.services["shop"].restarts, fleet.services["shop"].serving) == (1, "command")
     await eventually(lambda: [each.restarts for each in other.agent.instances if each.id == "shop-1-1"] == [1])
+
     findings = [each.detail for each in (await services(client)).findings]
     assert "'shop' does not run on 'full', which could not prepare it: [Errno 28] full" in findings
 
@@ -209,9 +223,11 @@ async def test_after_a_restore_the_newer_release_keeps_running_and_is_reported(
     await eventually(lambda: b"prepare" not in node.store.records[b"fleet/run/one"].value)
     keys = [f"fleet/{table}".encode() for table in ("service/shop", "rollout/shop", "run/one")]
     backup = {key: node.store.records[key] for key in keys}
+
     assert await final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is SUCCESS
     await eventually(lambda: [*one.pids()] == ["shop-2-1"])
     running = one.pids()
+
     await one.stack.aclose()
     for key, record in backup.items():
         await client.put(key, record.value)
@@ -225,6 +241,7 @@ async def test_after_a_restore_the_newer_release_keeps_running_and_is_reported(
     assert problem.detail.startswith("'shop' runs release 2 on one, which the store does not have")
     assert problem.remedy.endswith("'kv deploy rollback shop --to 1'")
     assert one.pids() == running
+
     assert await deployments.rollback("shop", 1) == 3
     assert await final_status(deployments, "shop", 3) is SUCCESS
     await wait_for_overview(client, lambda fleet: not fleet.problems and [*one.pids()] == ["shop-3-1"])
@@ -237,28 +254,35 @@ async def test_the_response_to_a_failed_check_is_published_without_secrets(
     monkeypatch.setattr(
         HealthChecker, "run_check", AsyncMock(return_value=f"500: hunter2-hunter2 {padding} hunter2-hunter2")
     )
-    one, deployments = await hosts("one"), Deployments(client)
+    one = await hosts("one")
+    deployments = Deployments(client)
     monkeypatch.setattr(one.runner.supervisor, "start", Mock())
     await eventually(lambda: b"fleet/status/one" in node.store.records)
     await deployments.configure("shop", {"PASSWORD": Value("hunter2-hunter2", encrypted=True)})
+
     await deployments.deploy("shop", replace(SLEEPER, health="/up"))
     await eventually(lambda: any(b"500: " in each.value for key, each in node.store.records.items() if b"/at/" in key))
+
     assert not any(b"hunter2" in each.value for each in node.store.records.values())
     assert (await client.events("services", after="0"))[-1].text("reason") == f"500: *** {padding} ***"
+
     restarted = Agent(client, Path(), name="one", address="127.0.0.1")  # before it has opened the secrets
     assert restarted.redact(one.agent.instances[0], "hunter2-hunter2") == "fails its health check"
 
 
 async def test_cancelled_save_does_not_overwrite_a_later_save(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    file, slow_disk = StateFile(tmp_path), threading.Event()
+    file = StateFile(tmp_path)
+    slow_disk = threading.Event()
     write = Mock(side_effect=lambda *_, **__: slow_disk.wait(60))
     monkeypatch.setattr("kvfleet.host.local_state.write_atomically", write)
     saving = asyncio.create_task(file.save())
     await eventually(lambda: write.called)
+
     saving.cancel()
     _, pending = await asyncio.wait([saving], timeout=0.01)
     slow_disk.set()
     await asyncio.wait([saving])
+
     assert (pending, saving.cancelled()) == ({saving}, True)
 
 
@@ -272,11 +296,13 @@ ROLLBACK_TARGETS = {
 
 @pytest.mark.parametrize(("third", "target"), ROLLBACK_TARGETS.items())
 async def test_rollback_goes_back_from_the_release_that_serves(client: AsyncClient, third, target) -> None:
-    deployments, history = Deployments(client), {1: SUCCESS, 2: SUCCESS, 3: third}
+    deployments = Deployments(client)
+    history = {1: SUCCESS, 2: SUCCESS, 3: third}
     for number in history:
         await deployments.deploy("shop", replace(SLEEPER, command=f"v{number}"))
-    rows = tuple(Deployment(number, "", status, 0, 0) for number, status in history.items())
+    rows = tuple(Deployment(number, "", status, created_at_ms=0, updated_at_ms=0) for number, status in history.items())
     await rollouts_table(client).put("shop", Rollout(3 if third is SUCCESS else 2, rows))
+
     await deployments.rollback("shop")
     assert (await deployments.spec("shop")).command == f"v{target}"
 

@@ -42,7 +42,9 @@ def epoch_ms(text: str, zone: str = "UTC") -> int:
 
 def due_times(cron: str, after: str, until: str) -> list[str]:
     """The due times in Berlin local time, with their UTC offset."""
-    schedule, at, end = Schedule(cron=cron, timezone="Europe/Berlin", stream="s"), epoch_ms(after), epoch_ms(until)
+    schedule = Schedule(cron=cron, timezone="Europe/Berlin", stream="s")
+    at = epoch_ms(after)
+    end = epoch_ms(until)
     found = []
     while (at := next_due_ms(schedule, at)) < end:
         found.append(datetime.fromtimestamp(at / 1_000, ZoneInfo("Europe/Berlin")).isoformat())
@@ -66,6 +68,7 @@ def test_only_the_last_missed_run_starts_unless_too_old() -> None:
     midnight = epoch_ms("2026-01-01T00:00")
     assert last_due_ms(schedule, midnight, epoch_ms("2026-01-01T00:35")) == epoch_ms("2026-01-01T00:30")
     assert last_due_ms(schedule, midnight, epoch_ms("2026-01-01T00:09")) is None
+
     daily = Schedule(cron="0 0 * * *", stream="s")
     assert last_due_ms(daily, epoch_ms("2025-12-31T12:00"), epoch_ms("2026-01-01T00:59")) == midnight
     assert last_due_ms(daily, epoch_ms("2025-12-31T12:00"), epoch_ms("2026-01-01T01:01")) is None
@@ -74,13 +77,13 @@ def test_only_the_last_missed_run_starts_unless_too_old() -> None:
 @pytest.mark.parametrize(
     "invalid",
     [
-        Schedule(cron="* * * *", stream="s"),
-        Schedule(cron="* * * * * *", stream="s"),
-        Schedule(cron="0 0 31 2 *", stream="s"),
-        Schedule(cron="* * * * *"),
-        Schedule(cron="* * * * *", stream="s", program=Program(command="true")),
-        Schedule(cron="* * * * *", stream="s", timezone="../etc/passwd"),
-        Schedule(cron="* * * * *", stream="s", retry=-1),
+        pytest.param(Schedule(cron="* * * *", stream="s"), id="four fields"),
+        pytest.param(Schedule(cron="* * * * * *", stream="s"), id="six fields"),
+        pytest.param(Schedule(cron="0 0 31 2 *", stream="s"), id="31 February"),
+        pytest.param(Schedule(cron="* * * * *"), id="no action"),
+        pytest.param(Schedule(cron="* * * * *", stream="s", program=Program(command="true")), id="two actions"),
+        pytest.param(Schedule(cron="* * * * *", stream="s", timezone="../etc/passwd"), id="invalid time zone"),
+        pytest.param(Schedule(cron="* * * * *", stream="s", retry=-1), id="negative retry"),
     ],
 )
 def test_schedule_that_is_never_due_or_does_nothing_is_refused(invalid: Schedule) -> None:
@@ -123,12 +126,14 @@ async def client(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> AsyncIte
 async def test_each_due_time_publishes_one_event_under_any_leader(client: AsyncClient) -> None:
     clock = Clock()
     await schedules_table(client).put("tick", Schedule(cron="* * * * *", stream="ticks", since_ms=clock.now_ms))
+
     for minute in range(1, 4):
         scheduler = Scheduler(client, f"h{minute}", clock)
         await scheduler.start()
         clock.now_ms += 60_000
         await eventually(lambda count=minute: has_ticks(client, count))
         await scheduler.stop()
+
     assert [event.text("due") for event in await client.events("ticks")] == [
         f"2026-01-01T00:0{minute}:00+00:00" for minute in range(1, 4)
     ]
@@ -147,12 +152,14 @@ async def test_command_runs_on_one_host_and_its_result_is_published(client: Asyn
         for name, allowed in (("h1", ("back*",)), ("h2", ("*",)), ("h3", ("other",)))
     ]
     leader = Scheduler(client, "h1", clock)
+
     for each in (leader, *hosts):
         await each.start()
     clock.now_ms += 60_000
     await eventually(lambda: client.events(SCHEDULES_STREAM))
     for each in (leader, *hosts):
         await each.stop()
+
     (event,) = await client.events(SCHEDULES_STREAM)
     assert (event.text("type"), event.text("subject")) == ("schedule.failed", "backup")
     assert event.text("reason") == "ended with exit code 3"
@@ -175,17 +182,19 @@ async def test_no_command_runs_for_a_world_writable_store(
         async with asyncio.timeout(60):
             while not host._runs.revision:
                 await asyncio.sleep(0.01)
+
     monkeypatch.setattr(AsyncClient, "cluster_document", cluster_mock)
-    await last_runs_table(client).put("backup", Run(1))
+    await last_runs_table(client).put("backup", Run(due_ms=1))
     if not already_running:
         await host.start()
     async with asyncio.timeout(60):
         while cluster_mock.await_count < 3:
             await asyncio.sleep(0.01)
     await host.stop()
+
     entry = await last_runs_table(client).get("backup")
     assert entry is not None
-    assert entry.row == Run(1)
+    assert entry.row == Run(due_ms=1)
 
 
 @pytest.mark.parametrize("retry", [0, 1])
@@ -198,12 +207,14 @@ async def test_run_on_a_dead_host_is_reported_and_retried_only_if_configured(
     await schedules_table(client).put("backup", schedule)
     run = Run(clock.now_ms, RunState.RUNNING, host="dead", agent="a", changed_at_ms=clock.now_ms)
     await last_runs_table(client).put("backup", run)
-    await hosts_table(client).put("h1", Host("127.0.0.1", "b", "1", 0))
+    await hosts_table(client).put("h1", Host("127.0.0.1", agent="b", version="1", started_at_ms=0))
+
     scheduler = Scheduler(client, "h1", clock)
     await scheduler.start()
     await eventually(lambda: client.events(SCHEDULES_STREAM))
     await asyncio.sleep(0.2)
     await scheduler.stop()
+
     (event,) = await client.events(SCHEDULES_STREAM)
     assert (event.text("type"), event.text("reason")) == ("schedule.lost", "dead is silent")
     entry = await last_runs_table(client).get("backup")
@@ -220,11 +231,13 @@ async def test_host_with_a_fast_clock_delays_no_run(node: HttpFixture, client: A
     async with asyncio.timeout(60):
         while not scheduler.is_leader:
             await asyncio.sleep(0.01)
+
     clock.now_ms += 3_600_000
     async with asyncio.timeout(60):
         while "ahead of the store's" not in scheduler.problem:
             await asyncio.sleep(0.01)
     assert await client.events("ticks") == []
+
     clock.now_ms = START_MS + 60_000
     await eventually(lambda: has_ticks(client, 1))
     await scheduler.stop()
@@ -242,6 +255,7 @@ async def test_unusable_schedule_blocks_no_other(client: AsyncClient, monkeypatc
     await schedules_table(client).put("a", schedule)
     await schedules_table(client).put("b", msgspec.structs.replace(schedule, since_ms=1 << 62))
     await schedules_table(client).put("tick", msgspec.structs.replace(schedule, stream="ticks"))
+
     scheduler = Scheduler(client, "h1", clock)
     await scheduler.start()
     clock.now_ms += 60_000
@@ -256,12 +270,14 @@ async def test_command_not_started_by_the_next_due_time_is_reported(client: Asyn
     clock = Clock()
     schedule = Schedule(cron="* * * * *", program=Program(command="true"), since_ms=clock.now_ms)
     await schedules_table(client).put("backup", schedule)
+
     scheduler = Scheduler(client, "h1", clock)
     await scheduler.start()
     for _ in range(2):
         clock.now_ms += 60_000
         await eventually(lambda: is_due_at(client, clock.now_ms - 30_000))
     await scheduler.stop()
+
     (event,) = await client.events(SCHEDULES_STREAM)
     assert (event.text("type"), event.text("due")) == ("schedule.lost", "2026-01-01T00:01:00+00:00")
 
@@ -276,12 +292,14 @@ async def test_unclaimed_command_is_not_started_hours_later(node: HttpFixture, c
     schedule = Schedule(cron="0 0 1 1 *", program=Program(command="true"), since_ms=clock.now_ms)
     await schedules_table(client).put("backup", schedule)
     await last_runs_table(client).put("backup", Run(clock.now_ms, changed_at_ms=clock.now_ms))
+
     clock.now_ms += 3_601_000
     node.store.advance_log_time(3_601_000)
     scheduler = Scheduler(client, "h1", clock)
     await scheduler.start()
     await eventually(lambda: client.events(SCHEDULES_STREAM))
     await scheduler.stop()
+
     (event,) = await client.events(SCHEDULES_STREAM)
     assert (event.text("type"), event.text("reason")) == ("schedule.lost", "no host has started it")
 
@@ -303,20 +321,24 @@ async def test_the_next_agent_adopts_a_running_command(
     script = (
         "echo start >> trace; for _ in $(seq 6000); do [ -e go ] && break; sleep 0.02; done; echo end >> trace; exit 3"
     )
-    program, trace = Program(command=script, directory=str(tmp_path)), tmp_path / "trace"
+    program = Program(command=script, directory=str(tmp_path))
+    trace = tmp_path / "trace"
     await schedules_table(client).put("backup", Schedule(cron="* * * * *", program=program))
-    await last_runs_table(client).put("backup", Run(1))
+    await last_runs_table(client).put("backup", Run(due_ms=1))
     first, second = (ScheduledRuns(client, "h1", lambda: "agent", ("*",), tmp_path / "h1", RUN_AS) for _ in range(2))
+
     await first.start()
     await eventually(AsyncMock(side_effect=trace.exists))
     await first.stop()
     if declared_lost:
-        await last_runs_table(client).put("backup", Run(1, attempt=2))
+        await last_runs_table(client).put("backup", Run(due_ms=1, attempt=2))
+
     await second.start()
     await eventually(AsyncMock(side_effect=lambda: second._running))
     (tmp_path / "go").touch()
     await eventually(lambda: client.events(SCHEDULES_STREAM))
     await second.stop()
+
     assert [each.text("reason") for each in await client.events(SCHEDULES_STREAM)] == ["ended with exit code 3"]
     assert trace.read_text().split() == ["start", "end"] * (1 + declared_lost)
 
@@ -328,21 +350,22 @@ def test_cron_macros_are_stored_as_five_fields() -> None:
 
 
 def test_a_schedule_that_no_agent_runs_says_what_is_missing() -> None:
-    command, event = Schedule(cron="@daily", program=Program(command="true")), Schedule(cron="@daily", stream="s")
+    command = Schedule(cron="@daily", program=Program(command="true"))
+    event = Schedule(cron="@daily", stream="s")
     scheduler, worker, old = (
-        Host("", "", "", 0, each) for each in (Roles(events=True), Roles(schedules=("back*",)), None)
+        Host("", agent="", version="", started_at_ms=0, roles=each)
+        for each in (Roles(events=True), Roles(schedules=("back*",)), None)
     )
+
     assert "'events = true'" in no_runner_reason("backup", event, [])
     assert "'events = true'" in no_runner_reason("backup", command, [worker])
     assert 'schedules = ["report"]' in no_runner_reason("report", command, [scheduler, worker])
-    assert (
-        no_runner_reason("backup", command, [scheduler, worker]) == no_runner_reason("backup", event, [scheduler]) == ""
-    )
+    assert no_runner_reason("backup", command, [scheduler, worker]) == ""
+    assert no_runner_reason("backup", event, [scheduler]) == ""
     assert no_runner_reason("backup", command, [old]) == ""
 
 
 def test_schedule_without_a_time_zone_uses_utc() -> None:
-    assert next_due_ms(Schedule(cron="0 3 * * *", stream="s"), epoch_ms("2026-01-01T00:00")) == epoch_ms(
-        "2026-01-01T03:00"
-    )
+    schedule = Schedule(cron="0 3 * * *", stream="s")
+    assert next_due_ms(schedule, epoch_ms("2026-01-01T00:00")) == epoch_ms("2026-01-01T03:00")
     assert datetime.fromtimestamp(0, UTC).year == 1970

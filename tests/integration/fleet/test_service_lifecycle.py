@@ -40,16 +40,19 @@ __all__ = ["client", "hosts"]
 async def test_stopped_service_stays_stopped_and_restarts_with_its_replica_count(client: AsyncClient) -> None:
     deployments = Deployments(client)
     await deployments.deploy("shop", replace(SLEEPER, replicas=3, release="migrate"))
-    await rollouts_table(client).put("shop", Rollout(1, (Deployment(1, "", DeploymentStatus.SUCCESS, 0, 0),)))
+    await rollouts_table(client).put(
+        "shop",
+        Rollout(good=1, deployments=(Deployment(1, "", DeploymentStatus.SUCCESS, created_at_ms=0, updated_at_ms=0),)),
+    )
+
     await deployments.stop("shop")
     assert await deployments.restart("shop") == 2
     release = await deployments._store.release("shop", 2)
-    assert (release.change, release.repeated, desired_replicas(*(await deployments.services())["shop"])) == (
-        "restart",
-        True,
-        0,
-    )
+    assert (release.change, release.repeated) == ("restart", True)
+    assert desired_replicas(*(await deployments.services())["shop"]) == 0
+
     assert await deployments.start("shop") == desired_replicas(*(await deployments.services())["shop"]) == 3
+
     await deployments.stop("shop")
     await deployments.scale("shop", 0)
     with pytest.raises(BadRequest, match="'shop' was scaled to 0 instances"):
@@ -59,9 +62,9 @@ async def test_stopped_service_stays_stopped_and_restarts_with_its_replica_count
 async def test_scaled_service_starts_with_its_previous_replica_count(client: AsyncClient) -> None:
     deployments = Deployments(client)
     await deployments.deploy("shop", replace(SLEEPER, replicas=2, scaling=ScalingPolicy(2, 12)))
-    await rollouts_table(client).put("shop", Rollout(1, scaled=Scaled(8)))
+    await rollouts_table(client).put("shop", Rollout(good=1, scaled=Scaled(8)))
     await deployments.stop("shop")
-    await rollouts_table(client).put("shop", Rollout(1))  # as the controller does
+    await rollouts_table(client).put("shop", Rollout(good=1))  # as the controller does
     await deployments.stop("shop")
     assert await deployments.start("shop") == 8
 
@@ -69,21 +72,28 @@ async def test_scaled_service_starts_with_its_previous_replica_count(client: Asy
 @pytest.mark.parametrize("status", [DeploymentStatus.IN_PROGRESS, DeploymentStatus.FAILED])
 @pytest.mark.parametrize(
     ("old", "new"),
-    [(ScalingPolicy(2, 12), None), (ScalingPolicy(2, 12), ScalingPolicy(1, 2)), (None, ScalingPolicy(1, 2))],
+    [
+        pytest.param(ScalingPolicy(2, 12), None, id="removed"),
+        pytest.param(ScalingPolicy(2, 12), ScalingPolicy(1, 2), id="narrowed"),
+        pytest.param(None, ScalingPolicy(1, 2), id="added"),
+    ],
 )
 async def test_replica_range_applies_only_once_its_release_is_complete(
     client: AsyncClient, old: ScalingPolicy | None, new: ScalingPolicy | None, status: DeploymentStatus
 ) -> None:
-    deployments, first = Deployments(client), replace(SLEEPER, replicas=8, scaling=old)
+    deployments = Deployments(client)
+    first = replace(SLEEPER, replicas=8, scaling=old)
     await deployments.deploy("shop", first)
-    await rollouts_table(client).put("shop", Rollout(1))
+    await rollouts_table(client).put("shop", Rollout(good=1))
     await deployments.deploy("shop", replace(SLEEPER, command="other", replicas=2, scaling=new))
-    rollout = Rollout(1, (Deployment(2, "", status, 0, 0),))
+    rollout = Rollout(good=1, deployments=(Deployment(2, "", status, created_at_ms=0, updated_at_ms=0),))
     await rollouts_table(client).put("shop", rollout)
+
     service, _ = (await deployments.services())["shop"]
     assert scaling_policy(service, rollout, first) == old
     assert serving_target(service, Autoscaler().step("shop", service, rollout, first, {}, 0, frozen=False)) == (1, 8)
-    assert serving_target(service, Rollout(2)) == (2, 2)
+    assert serving_target(service, Rollout(good=2)) == (2, 2)
+
     await (deployments.restart if status is DeploymentStatus.FAILED else deployments.rollback)("shop")
     assert await deployments.spec("shop") == first
 
@@ -105,9 +115,9 @@ async def test_restart_skips_no_pending_release_command_or_canary_phase(
     deployments = Deployments(client)
     for command in ("old", "new"):
         await deployments.deploy("shop", replace(SLEEPER, command=command, release="migrate"))
-    await rollouts_table(client).put(
-        "shop", Rollout(good, () if status is None else (Deployment(2, "", status, 0, 0),))
-    )
+    history = () if status is None else (Deployment(2, "", status, created_at_ms=0, updated_at_ms=0),)
+    await rollouts_table(client).put("shop", Rollout(good, history))
+
     release = await deployments._store.release("shop", await deployments.restart("shop"))
     service, _ = (await deployments.services())["shop"]
     assert (release.repeated, service.promoted == 3) == (repeated, promoted)
@@ -117,7 +127,8 @@ async def test_restart_skips_no_pending_release_command_or_canary_phase(
 async def test_logs_are_followed_while_an_instance_leaves_a_drained_host(
     client: AsyncClient, hosts: Callable, node: HttpFixture
 ) -> None:
-    one, deployments = await hosts("one"), Deployments(client)
+    one = await hosts("one")
+    deployments = Deployments(client)
     await deployments.deploy("shop", replace(SLEEPER, command="echo from $SERVICE_ID; exec sleep 1000"))
     assert await final_status(deployments, "shop", 1) is DeploymentStatus.SUCCESS
     other = await hosts("other")
@@ -126,6 +137,7 @@ async def test_logs_are_followed_while_an_instance_leaves_a_drained_host(
     for call in (drains.drain(client, "none"), drains.undrain(client, "one")):
         with pytest.raises(NotFound):
             await call
+
     lines = []
     async with asyncio.timeout(60), aclosing(follow_logs(client, "shop", 5)) as batches:
         async for host, batch, _ in batches:
@@ -133,6 +145,7 @@ async def test_logs_are_followed_while_an_instance_leaves_a_drained_host(
             if len(lines) == 2:
                 break
             await drains.drain(client, "one")
+
     assert lines == [("one", "from shop-1-1"), ("other", "from shop-1-2")]
     assert b"from shop-" not in stored_values(node)
     await eventually(lambda: not one.pids() and len(other.pids()) == 1)

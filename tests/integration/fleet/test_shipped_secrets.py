@@ -32,6 +32,7 @@ def project(kv, tmp_path, monkeypatch):
     kv("user", "admit", "blog", "--keys", "blog/", "--out", ".")
     kv("cert", "ca", "--dir", "tls")
     kv("keyring", "add", "keys [1]")
+
     for name in ("kvstore.server.run", "kvcli.process.stop_signals.exit_at_once"):
         monkeypatch.setattr(name, Mock())
     bring_up(Path("kv-cluster"), start=Mock())
@@ -52,8 +53,10 @@ def test_secrets_are_in_no_release_and_no_build(project, commands, tmp_path):
     (project / "nightly.kvsnap").touch()
     for command in commands:
         git(project, *command.split())
+
     code = asyncio.run(projects.build(".", include=["*"]))
     assert set(zipfile.ZipFile(io.BytesIO(code.archive)).namelist()) == {f"app/{name}" for name in PUBLIC}
+
     copy = asyncio.run(clean_copy(project, project, tmp_path / "copy"))
     files = {str(path.relative_to(copy)) for path in copy.rglob("*") if path.is_file() and ".git" not in path.parts}
     assert files == PUBLIC
@@ -63,6 +66,7 @@ def test_deploy_names_untracked_files_and_an_unmarked_password(project, kv):
     git(project, "init")
     git(project, "add", ".")
     write(project, {"database-url": "", "old/password": "", "old/client.toml": ""})
+
     kv("deploy", "shop", "--from", ".", "--command", "python main.py", "--detach")
     assert b"who may deploy: database-url, old/client.toml\n" in kv.output[-1]
     assert b"secrets are not shipped: old/password." in kv.output[-1]

@@ -27,7 +27,8 @@ ENV_FILE = {"PASSWORD": Value("hunter2", encrypted=True), "DEBUG": Value("0", en
 
 @pytest.mark.long
 async def test_same_env_file_changes_nothing_and_short_values_are_not_masked(client, hosts) -> None:
-    await wait_until_placeable(host := await hosts("one"))
+    host = await hosts("one")
+    await wait_until_placeable(host)
     deployments = Deployments(client)
     assert await deployments.configure("shop", ENV_FILE, if_changed=True) == (1, 0)
     await deployments.configure("shop", {"OTHER": Value("a")})
@@ -37,9 +38,8 @@ async def test_same_env_file_changes_nothing_and_short_values_are_not_masked(cli
     edited = ENV_FILE | {"PASSWORD": Value("hunter3", encrypted=True)}
     assert await deployments.configure("shop", edited, if_changed=True) == (5, 0)
 
-    assert (
-        await final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
-    )
+    release = await deployments.deploy("shop", SLEEPER)
+    assert await final_status(deployments, "shop", release) is DeploymentStatus.SUCCESS
     assert host.assignments._preparer.redact("shop/1", "hunter3 at 127.0.0.1") == "*** at 127.0.0.1"
 
     await wait_until_placeable(host, await hosts("late"))
@@ -56,6 +56,7 @@ async def test_waiting_for_a_superseded_change_follows_the_release_that_includes
     _, second = await deployments.configure("shop", {"B": Value("1")})
     assert await deployments.successor("shop", first, ["A"]) == second
     assert await deployments.successor("shop", 1) == second
+
     await deployments.configure("shop", {"A": Value("2")})
     newest = await deployments.deploy("shop", msgspec.structs.replace(SLEEPER, command="true"))
     assert await deployments.successor("shop", first, ["A"]) == await deployments.successor("shop", 1) == 0
@@ -102,7 +103,13 @@ async def test_next_agent_finds_the_previous_address(hosts, tmp_path) -> None:
 
 def test_every_status_of_a_deployment_is_published() -> None:
     def rollout(*statuses: str) -> Rollout:
-        return Rollout(0, tuple(Deployment(n, "v", DeploymentStatus(each), 0, 0) for n, each in enumerate(statuses, 1)))
+        return Rollout(
+            good=0,
+            deployments=tuple(
+                Deployment(n, "v", DeploymentStatus(each), created_at_ms=0, updated_at_ms=0)
+                for n, each in enumerate(statuses, 1)
+            ),
+        )
 
     def types(before: Rollout, now: Rollout) -> list[str]:
         return [each.fields["type"].removeprefix("deployment.") for each in _status_change_events("shop", before, now)]

@@ -71,7 +71,8 @@ class Receiver:
 
 @pytest.fixture
 async def receiver() -> AsyncIterator[Receiver]:
-    receiver, application = Receiver(), web.Application()
+    receiver = Receiver()
+    application = web.Application()
     application.router.add_post("/hook", receiver.respond)
     application.router.add_post("/hang", receiver.hang)
     application.router.add_post("/talk", receiver.respond_endlessly)
@@ -106,19 +107,18 @@ async def test_events_arrive_in_their_order_as_cloud_events(
 ) -> None:
     ids = [await client.publish("orders", {"type": "order.created", "data": f'{{"n": {n}}}'}) for n in range(3)]
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url, structured, "whsec_c2VjcmV0"))
+
     sender = WebhookDispatcher(client, "h1")
     await sender.start()
     await eventually(lambda: len(receiver.requests) == 3)
     await sender.stop()
+
     headers, body = receiver.requests[0]
     if structured:
         bodies = [json.loads(body) for _, body in receiver.requests]
         assert [each["id"] for each in bodies] == ids
-        assert (bodies[0]["type"], bodies[2]["data"], bodies[0]["source"]) == (
-            "order.created",
-            {"n": 2},
-            "/streams/orders",
-        )
+        assert (bodies[0]["type"], bodies[0]["source"]) == ("order.created", "/streams/orders")
+        assert bodies[2]["data"] == {"n": 2}
     else:
         assert (receiver.ids, body) == (ids, b'{"n": 0}')
         assert (headers["ce-type"], headers["Content-Type"]) == ("order.created", "application/json")
@@ -132,10 +132,12 @@ async def test_rejected_event_is_resent_with_its_id_before_later_events(
     receiver.statuses = [500, 302, 429, 200]
     ids = [await client.publish("orders", {"n": str(number)}) for number in range(2)]
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
+
     sender = WebhookDispatcher(client, "h1")
     await sender.start()
     await eventually(lambda: len(receiver.requests) == 5)
     await sender.stop()
+
     assert receiver.ids == [ids[0]] * 4 + [ids[1]]
 
 
@@ -145,15 +147,18 @@ async def test_undeliverable_event_becomes_a_dead_letter_and_can_be_replayed(
     receiver.statuses = [400, 400, 200]
     first, second = [await client.publish("orders", {"n": str(number)}) for number in range(2)]
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url, tries=2))
+
     sender = WebhookDispatcher(client, "h1")
     await sender.start()
     await eventually(lambda: len(receiver.requests) == 3)
     assert receiver.ids == [first, first, second]
+
     (letter,) = await client.events("orders.dead")
     assert (letter.text("deadid"), letter.text("deadgroup")) == (first, "webhook/billing")
     assert (letter.text("deadreason"), letter.text("deadtries"), letter.text("n")) == ("answered 400", "2", "0")
     bounds = (await client.stream("orders.dead"))["bounds"]
     assert (bounds["events"], bounds["discard"]) == (10_000, True)
+
     await wait_until_acknowledged(client)
     await client.consume("orders", consumer_group_name("billing"), "replay", ids=[first])
     node.store.advance_log_time(10)
@@ -167,10 +172,12 @@ async def test_largest_event_does_not_block_later_events(client: AsyncClient, re
     large = await client.publish("orders", {"data": "x" * (limits.EVENT_BYTES_MAX - 100)})
     following = await client.publish("orders", {"n": "1"})
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url, tries=1))
+
     sender = WebhookDispatcher(client, "h1")
     await sender.start()
     await eventually(lambda: len(receiver.requests) == 2)
     await sender.stop()
+
     assert receiver.ids == [large, following]
     (letter,) = await client.events("orders.dead")
     assert (letter.text("deadid"), letter.text("deadreason")) == (large, "answered 413")
@@ -188,10 +195,12 @@ async def test_successor_starts_with_the_pending_events_of_its_predecessor(
     await client.consume("orders", consumer_group_name("billing"), "dead-host", limit=2)
     node.store.advance_log_time(10)
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
+
     sender = WebhookDispatcher(client, "h2")
     await sender.start()
     await eventually(lambda: len(receiver.requests) == 3)
     await sender.stop()
+
     assert receiver.ids == ids
 
 
@@ -204,10 +213,12 @@ async def test_any_number_of_inherited_pending_events_precede_later_ones(
     node.store.advance_log_time(10)
     ids.append(await client.publish("orders", {"n": "5"}))
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
+
     sender = WebhookDispatcher(client, "h2")
     await sender.start()
     await eventually(lambda: len(receiver.requests) == 6)
     await sender.stop()
+
     assert receiver.ids == ids
 
 
@@ -224,10 +235,12 @@ async def test_events_from_a_lost_consume_response_are_delivered_before_later_on
     consume = AsyncClient.consume
     monkeypatch.setattr(AsyncClient, "consume", lost_first)
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
+
     sender = WebhookDispatcher(client, "h1")
     await sender.start()
     await eventually(lambda: len(receiver.requests) == 3)
     await sender.stop()
+
     assert receiver.ids == ids
 
 
@@ -244,6 +257,7 @@ async def test_replayed_events_are_delivered_while_new_ones_keep_arriving(
     await sender.start()
     await eventually(lambda: receiver.requests)
     await wait_until_acknowledged(client)
+
     publishing = asyncio.create_task(publish())
     await client.consume("orders", consumer_group_name("billing"), "replay", ids=[first])
     node.store.advance_log_time(10)
@@ -259,6 +273,7 @@ async def test_dead_letter_that_cannot_be_stored_is_kept_and_not_resent(
     receiver.statuses = [400]
     await client.publish("orders", {"data": "x" * 1_000})
     node.store.install(with_settings(node.store.machine, streams_bytes_max=1_100))
+
     host, port = node.server.address
     async with AsyncClient(f"http://{host}:{port}", timeout_s=0.2) as short_timeout_client:
         await webhooks_table(client).put("billing", Webhook("orders", receiver.url, tries=1))
@@ -266,11 +281,13 @@ async def test_dead_letter_that_cannot_be_stored_is_kept_and_not_resent(
         await sender.start()
         await eventually(lambda: "no room for its dead letter" in sender.problem)
         await asyncio.sleep(0.5)
+
         node.store.install(with_settings(node.store.machine, streams_bytes_max=1 << 20))
         async with asyncio.timeout(10):
             while not await client.events("orders.dead"):
                 await asyncio.sleep(0.01)
         await sender.stop()
+
     assert len(receiver.requests) == 1
 
 
@@ -281,6 +298,7 @@ async def test_former_leader_sends_nothing(client: AsyncClient, receiver: Receiv
     await client.publish("orders", {"n": "0"})
     events = await client.consume("orders", consumer_group_name("billing"), "h1")
     webhook = Webhook("orders", receiver.url)
+
     async with webhooks._http_session(AllowedNetworks()) as session:
         sender = WebhookSender(client, session, SimpleNamespace(check=lost), "billing", webhook, "h1", lambda *_: None)
         with pytest.raises(LeaseLost):
@@ -295,9 +313,11 @@ async def test_hanging_or_endless_receivers_block_no_other_webhook(client: Async
         await client.add_group("orders", consumer_group_name(f"hangs-{number}"), after="0")
         await webhooks_table(client).put(f"hangs-{number}", Webhook("orders", receiver.url.replace("/hook", "/hang")))
     ids = [await client.publish("orders", {"n": str(number)}) for number in range(2)]
+
     sender = WebhookDispatcher(client, "h1")
     await sender.start()
     await eventually(lambda: receiver.hanging == hanging)
+
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url.replace("/hook", "/talk")))
     await eventually(lambda: len(receiver.requests) == 2)
     await sender.stop()
@@ -310,6 +330,7 @@ async def test_events_are_sent_to_networks_that_the_host_allows(
 ) -> None:
     await client.publish("orders", {"n": "0"})
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url.replace("127.0.0.1", host)))
+
     sender = WebhookDispatcher(client, "h1", AllowedNetworks(("10.0.0.0/8", "fd00::/8")))
     await sender.start()
     await eventually(lambda: "may not send events to" in sender.problem)
@@ -337,6 +358,7 @@ async def test_error_report_reveals_neither_secret_nor_address(client: AsyncClie
     assert "S3CR3T" not in repr(webhook)
     await client.publish("orders", {"n": "0"})
     await webhooks_table(client).put("billing", webhook)
+
     sender = WebhookDispatcher(client, "h1")
     await sender.start()
     async with asyncio.timeout(10):
@@ -344,12 +366,14 @@ async def test_error_report_reveals_neither_secret_nor_address(client: AsyncClie
             await asyncio.sleep(0.01)
     await sender.stop()
     server.close()
+
     assert "T0K3N" not in letters[0].text("deadreason") != ""
 
 
 async def test_updated_webhook_keeps_its_secret_and_leaves_nothing_behind(client: AsyncClient) -> None:
     await webhooks.set_webhook(client, "billing", Webhook("orders", "http://host/", secret="s"))
     await webhooks.set_webhook(client, "billing", Webhook("paid", "http://host/"), after="0")
+
     entry = await webhooks_table(client).get("billing")
     assert entry is not None
     assert (entry.row.stream, entry.row.secret) == ("paid", "s")
@@ -361,6 +385,7 @@ async def test_unusable_webhook_is_reported_and_the_others_continue(client: Asyn
     await client.publish("orders", {"data": "[" * 100_000})  # JSON that cannot be parsed
     await webhooks_table(client).put("broken", Webhook("orders", "http://[::1", tries=0))
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url, structured=True))
+
     sender = WebhookDispatcher(client, "h1")
     await sender.start()
     await eventually(lambda: receiver.requests)
@@ -410,10 +435,12 @@ async def test_after_410_nothing_is_sent_until_the_webhook_is_added_again(
     ids = [await client.publish("orders", {"n": str(n)}) for n in range(3)]
     receiver.statuses = [204, 410, 204]
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
+
     sender = WebhookDispatcher(client, "h1")
     await sender.start()
     await eventually(lambda: "410 (Gone)" in sender.problem)
     assert receiver.ids == ids[:2]
+
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
     await eventually(lambda: len(receiver.requests) == 4)
     await sender.stop()
@@ -423,7 +450,8 @@ async def test_after_410_nothing_is_sent_until_the_webhook_is_added_again(
 async def test_retry_after_of_the_last_attempt_delays_the_next_event(
     client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    requests_before_pause, sleep = [], asyncio.sleep
+    requests_before_pause = []
+    sleep = asyncio.sleep
 
     async def skip_long_pause(seconds: float) -> None:
         if seconds == 500:
@@ -432,12 +460,15 @@ async def test_retry_after_of_the_last_attempt_delays_the_next_event(
 
     monkeypatch.setattr(asyncio, "sleep", skip_long_pause)
     ids = [await client.publish("orders", {"n": str(n)}) for n in range(2)]
-    receiver.statuses, receiver.headers = [429, 204], {"Retry-After": "500"}
+    receiver.statuses = [429, 204]
+    receiver.headers = {"Retry-After": "500"}
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url, tries=1))
+
     sender = WebhookDispatcher(client, "h1")
     await sender.start()
     await eventually(lambda: receiver.ids == ids)
     await sender.stop()
+
     assert requests_before_pause == [1]
 
 
@@ -448,6 +479,7 @@ async def test_content_type_selects_the_structured_cloud_event_mode(client: Asyn
         *(f"ce-{name}: {value}" for name, value in attributes.items()),
     ]
     body = json.dumps(attributes | {"data": {"n": 1}}).encode()
+
     assert (await node.request("POST", "/v1/streams/orders", *headers, body=body)).status == 201
     (event,) = await client.consume("orders", consumer_group_name("billing"), "test")
     assert json.loads(event.fields["data"]) == {"n": 1}
