@@ -21,6 +21,7 @@ async def test_operations_map_to_etcd_calls(etcd: EtcdFixture) -> None:
         await first.put(b"a", b"1")
         await second.get(b"a")
         assert await second.batch([("put", b"b"), ("get", b"a"), ("put", b"b")], b"2") == []
+
         etcd.store.fail = NoQuorum("1 of 3")
         (failed,) = await second.batch([("put", b"b")], b"3")
     assert failed.outcome == "not_applied"
@@ -36,11 +37,13 @@ async def test_errors_say_whether_the_call_took_effect(etcd: EtcdFixture) -> Non
     async with EtcdClient(address_of(etcd)) as client:
         assert await failure_of(client, PutRequest()) == (BadRequest, "not_applied")
         assert await failure_of(client, PutRequest(key=b"k" * 5_000)) == (TooLarge, "not_applied")
+
         etcd.store.fail = DeadlineExceeded("no response in time")
         assert await failure_of(client, PutRequest(key=b"a")) == (DeadlineExceeded, "unknown")
         with pytest.raises(DeadlineExceeded) as raised:
             await client.call("Range", RangeRequest(key=b"a"), timeout_s=1, read=True)
         assert raised.value.outcome is None
+
     (dead_port,) = free_ports(1)
     async with EtcdClient(f"{HOST}:{dead_port}") as client:
         assert await failure_of(client, PutRequest(key=b"a")) == (CannotConnect, None)

@@ -11,7 +11,8 @@ from kvcli.connection.credentials import Credentials
 from kvstore.errors import CannotConnect, NoQuorum
 from tests.support.fakes.scripted_redis import ScriptedRedisServer
 
-OK, VALUE = b"+OK\r\n", b"$1\r\nv\r\n"
+OK = b"+OK\r\n"
+VALUE = b"$1\r\nv\r\n"
 
 
 def plan(*addresses: str, level: str = "quorum", clients: int = 1) -> Plan:
@@ -62,6 +63,7 @@ async def test_failed_pipeline_commands_are_reported_by_outcome() -> None:
         operations = [("put", b"a"), ("put", b"b"), ("put", b"c"), ("get", b"d"), ("put", b"e")]
         for error in await caller.batch(operations, b"v"):  # type: ignore[arg-type]
             tally.failed(error)
+
     assert tally.errors == {
         ("no_quorum", "not_applied"): 1,
         ("timeout", "unknown"): 1,

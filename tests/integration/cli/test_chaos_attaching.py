@@ -35,7 +35,8 @@ class FakeNode:
     """A server that responds to GET /v1/cluster as a node does."""
 
     def __init__(self, status: int, body: dict[str, str]) -> None:
-        self._status, self._body = status, body
+        self._status = status
+        self._body = body
 
     async def __aenter__(self) -> str:
         app = web.Application()
@@ -78,6 +79,7 @@ async def test_one_responding_endpoint_suffices_and_the_others_are_named(dead_en
         nodes = {"a": dead_endpoint, "b": endpoint}
         silent = await probe_endpoints(nodes, NO_CREDENTIALS)
     assert [each.url for each in silent] == [dead_endpoint]
+
     first, *others = attach_notice(Plan(workloads=("register", "set")), nodes, silent)
     assert "keys that begin with register/, set/ are written to it, and chaos/last; they stay there" in first
     assert [line.partition(":")[2].startswith("//127.0.0.1") for line in others] == [True]

@@ -98,12 +98,14 @@ async def test_stopped_command_receives_forwarded_signals(
     async with asyncio.timeout(PATIENCE_S):
         while not (pid.exists() and pid.read_text() and process_state(pid) == "T"):
             await asyncio.sleep(0.01)
+
     os.kill(os.getpid(), number)
     assert await running == code
 
 
 async def test_run_waits_for_all_descendants_of_the_command(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    gate, done = tmp_path / "gate", tmp_path / "done"
+    gate = tmp_path / "gate"
+    done = tmp_path / "done"
     os.mkfifo(gate)
     running = asyncio.create_task(run("sh", "-c", f"(read line < {gate}; echo $line > {done}) & exit 3"))
     output = ""
@@ -112,6 +114,7 @@ async def test_run_waits_for_all_descendants_of_the_command(tmp_path: Path, capf
             await asyncio.sleep(0.01)
             output += capfd.readouterr().err
             assert not running.done(), (running.result(), output)
+
     gate.write_text("work\n")
     assert await running == 3
     assert done.read_text() == "work\n"
@@ -122,8 +125,10 @@ async def test_losing_the_lock_ends_the_command_and_its_descendants(
 ) -> None:
     # Another client may hold the lock already, so the usual grace period does not apply.
     monkeypatch.setattr("kvcli.process.child.CHILD_GRACE_S_MAX", 600.0)
-    pid, held = tmp_path / "pid", FakeHeldLock(0.0)
+    pid = tmp_path / "pid"
+    held = FakeHeldLock(0.0)
     script = f"trap '' TERM; sleep 600 & echo $! > {pid}; wait"  # both processes ignore SIGTERM
+
     assert await run("sh", "-c", script, held=held) == 5
     assert has_ended(pid)
     assert "the lock is lost; terminating sh" in capfd.readouterr().err
@@ -167,11 +172,13 @@ def test_terminal_input_suspend_and_interrupt_reach_the_command() -> None:
     with JobTerminal(*runner_command(sys.executable, "-c", READER_PROGRAM)) as tty:
         tty.type("one\n")
         tty.expect("<got one, in the foreground>")
+
         for _ in range(2):
             tty.type("\x1a")  # Ctrl-Z
             tty.expect("<stopped, the terminal was the job's>")
             tty.type("two\n")
             tty.expect("<got two, in the foreground>")
+
         tty.type("\x03")  # Ctrl-C
         tty.expect("<ended 130, the terminal was the job's>")
 
@@ -201,6 +208,7 @@ def test_command_in_a_pipeline_does_not_take_the_terminal() -> None:
         tty.expect("begun")
         tty.type("a page\n")
         tty.expect("<read a page>")
+
         tty.type("\x1a")
         tty.expect("<stopped")
         tty.expect("<the job has the terminal>")

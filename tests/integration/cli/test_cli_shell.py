@@ -62,9 +62,9 @@ async def run(tmp_path: Path) -> AsyncIterator[ProgramRunner]:
 @pytest.mark.parametrize(
     ("shell", "expected"),
     [
-        ("bash", ["plain,config/a", "plain,config/b"]),
-        ("zsh", ["plain", "config/a", "_", "plain", "config/b", "_"]),
-        ("fish", ["plain,config/a", "plain,config/b"]),
+        pytest.param("bash", ["plain,config/a", "plain,config/b"], id="bash"),
+        pytest.param("zsh", ["plain", "config/a", "_", "plain", "config/b", "_"], id="zsh"),
+        pytest.param("fish", ["plain,config/a", "plain,config/b"], id="fish"),
     ],
 )
 async def test_completions_use_the_format_of_each_shell(run: ProgramRunner, shell: str, expected: list[str]) -> None:
@@ -129,6 +129,7 @@ async def test_a_script_stops_at_the_first_line_that_fails(run: ProgramRunner) -
     assert out.splitlines()[1] == "a b"
     assert "line 3 failed with exit code 1; stopping" in err
     assert (await run("kv", "get", "never"))[0] == Exit.ABSENT
+
     assert (await run("kv", "shell", stdin=b".continue on\n" + lines))[0] == Exit.ABSENT
     assert (await run("kv", "get", "never"))[0] == Exit.OK
 
@@ -143,7 +144,8 @@ async def test_interactive_shell_completes_keeps_history_and_exits(run: ProgramR
     os.close(terminal)
     os.set_blocking(controller, False)
     seen = bytearray()
-    loop, more = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    more = asyncio.Event()
 
     def read() -> None:
         try:
@@ -168,16 +170,19 @@ async def test_interactive_shell_completes_keeps_history_and_exits(run: ProgramR
         os.write(controller, b"put greeting hello\r")
         await read_until(b"acknowledged by")
         await read_until(b"kv>")
+
         os.write(controller, b"get gree\t")
         await read_until(b"ting")
         os.write(controller, b"\r")
         await read_until(b"hello")
         await read_until(b"kv>")
+
         os.write(controller, b"put secret/x 1\r")
         await read_until(b"acknowledged by")
         await read_until(b"kv>")
         os.write(controller, b"half a li\x03")
         await read_until(b"kv>")
+
         # The prompt may be a redraw of the old one, where Ctrl-D does nothing, so Ctrl-D is sent repeatedly.
         ended = asyncio.ensure_future(process.wait())
         async with asyncio.timeout(PATIENCE_S):
@@ -192,6 +197,7 @@ async def test_interactive_shell_completes_keeps_history_and_exits(run: ProgramR
             process.kill()
             await process.wait()
         os.close(controller)
+
     history = (tmp_path / "state" / "kv" / "history").read_text()
     assert "+put greeting hello" in history
     assert "secret" not in history

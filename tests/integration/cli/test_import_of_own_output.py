@@ -87,6 +87,7 @@ async def source(tmp_path, monkeypatch, capfdbinary):
         ("snapshot get backup '' --prefix -o json", ALL),
         ("snapshot get backup '' --prefix --all-types -o json", ALL),
     ],
+    ids=lambda value: value if isinstance(value, str) else f"{len(value)} keys",
 )
 async def test_output_is_imported_unchanged(source, line, keys):
     assert await source.imported(await source.output_of(line)) == (Exit.OK, keys)

@@ -18,9 +18,11 @@ def test_import_restores_one_key_and_warns_if_the_read_failed(kv):
     kv("put", "other", "v")
     for value in ("red", "blue"):
         kv("put", "color", value)
+
     kv("import", "-", stdin=kv("get", "color", "--revision", "1", "-o", "json", code=1))
     assert b"warning: nothing was imported" in kv.output[-1]
     assert kv("get", "color") == "blue"
+
     kv("import", "-", stdin=kv("get", "color", "--revision", "2", "-o", "json"))
     assert kv("get", "color") == "red"
 
@@ -34,6 +36,7 @@ def test_manual_pipes_no_read_into_a_command_that_would_store_empty_input():
 def test_put_describes_empty_and_oversized_input(kv):
     kv("put", "a", "-")
     assert b"standard input is empty" in kv.output[-1]
+
     kv("put", "a", "-", stdin="x" * 2_000_000, code=7)
     assert b"more than the 1,048,576 bytes" in kv.output[-1]
 

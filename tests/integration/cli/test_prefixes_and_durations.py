@@ -18,12 +18,14 @@ def kv(kv_store, monkeypatch, capfdbinary):
 
 @pytest.mark.parametrize("spelling", ["--prefix a/", "--prefix=a/", "a/ --prefix", "--prefix --timeout 1m a/"])
 def test_every_spelling_selects_the_same_keys(kv, kv_store, spelling):
-    prefix, client = spelling.split(), kv_store.client()
+    prefix = spelling.split()
+    client = kv_store.client()
     for key in ("b/1", "a/1"):
         client.put(key, "v")
         client.publish(f"{key}/stream", {"a": "b"})
     kv("role", "add", "app")
     kv("role", "grant", "app", "read", *prefix)
+
     for shown in (
         kv("get", *prefix),
         kv("du", *prefix),
@@ -33,6 +35,7 @@ def test_every_spelling_selects_the_same_keys(kv, kv_store, spelling):
     ):
         assert "a/" in shown
         assert "b/" not in shown
+
     kv("role", "revoke", "app", "read", *prefix)
     assert kv.json("delete", *prefix, "--dry-run")["dry_run"]
     kv("delete", *prefix)
@@ -49,16 +52,15 @@ def test_missing_prefix_is_refused_and_a_prefix_may_begin_with_a_dash(kv):
 
 def test_only_commands_with_a_file_lack_a_spelling():
     options = [(name, each) for name, each in PARAMETERS if "--prefix" in each.opts]
-    assert {name for name, each in options if not each.is_flag and type(each) is not PrefixOption} == {
-        "export",
-        "import",
-    }
+    lacking = {name for name, each in options if not each.is_flag and type(each) is not PrefixOption}
+    assert lacking == {"export", "import"}
 
 
 def test_every_duration_takes_units(kv, kv_store):
     durations = [each for _, each in PARAMETERS if each.metavar == "SECONDS" or each.name.endswith("_s")]
     # The global option has its own parser, and a node's setting names its unit.
     assert {each.name for each in durations if type(each.type) is not Seconds} == {"timeout", "backup_every_s"}
+
     kv("put", "a", "v", "--ttl", "1h30m", "--timeout", "1m")
     kv_store.advance(5_000)
     kv("get", "a")

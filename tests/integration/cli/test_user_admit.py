@@ -28,8 +28,10 @@ def test_profile_may_only_take_and_release_its_locks(kv: Kv, monkeypatch: pytest
     kv("user", "admit", "shop", "--locks", "locks/shop/")
     monkeypatch.setenv("KV_NEW_PASSWORD", "long enough")
     kv("auth", "enable")
+
     assert PASSWORD.stat().st_mode & 0o777 == 0o600
     assert PASSWORD.read_bytes().strip() not in b"".join(kv.output)
+
     with Client.from_profile("shop-credentials/client.toml", timeout_s=60) as shop:
         for _ in range(2):
             with shop.lock("locks/shop/job", ttl=600, wait_s=0):
@@ -41,9 +43,11 @@ def test_profile_may_only_take_and_release_its_locks(kv: Kv, monkeypatch: pytest
 def test_rerun_keeps_the_password_and_new_user_gets_a_fresh_one(kv: Kv) -> None:
     kv("user", "admit", "shop", "--keys", "shop/")
     first = PASSWORD.read_text()
+
     kv("user", "admit", "shop", "--read", "flags/")
     assert PASSWORD.read_text() == first
     assert len(kv.json("role", "show", "app-shop")["permissions"]) == 2
+
     kv("user", "delete", "shop")
     kv("user", "admit", "shop", "--keys", "shop/")
     assert PASSWORD.read_text() != first
@@ -52,6 +56,7 @@ def test_rerun_keeps_the_password_and_new_user_gets_a_fresh_one(kv: Kv) -> None:
 @pytest.mark.parametrize(
     "arguments",
     [("blog",), ("root", "--keys", "a"), ("a/b", "--keys", "a"), ("blog", "--keys", "a", "--out", "shop-credentials")],
+    ids=" ".join,
 )
 def test_invalid_request_changes_nothing(kv: Kv, arguments: tuple[str, ...]) -> None:
     kv("user", "admit", "shop", "--redis-db", "1")
@@ -67,6 +72,7 @@ def test_narrow_verbs_are_widened_with_a_warning_below_their_feature_level(kv: K
 
     assert verbs_of("new") == [["publish", "subscribe"], ["read", "consume"]]
     assert b"warning: granting" not in b"".join(kv.output)
+
     monkeypatch.setattr(features, "NARROW_VERBS", features.LEVEL + 1)
     assert verbs_of("old") == [["write", "watch"], ["read", "watch"]]
     assert b"warning: granting write,watch on the keys" in b"".join(kv.output)
@@ -76,6 +82,7 @@ def test_admit_shows_its_grants_an_empty_prefix_and_that_auth_is_off(kv: Kv, mon
     kv("user", "admit", "shop", "--keys", "")
     for text in (b"read,write,delete,watch,lease on all keys", b"matches everything", b"authentication is off"):
         assert text in kv.output[-1]
+
     for name in ("KV_NEW_PASSWORD", "KV_PASSWORD"):
         monkeypatch.setenv(name, "long enough")
     kv("auth", "enable")
@@ -100,9 +107,11 @@ def test_only_a_ca_that_came_with_the_profile_is_replaced(tmp_path):
     chosen.tls.cacert.write_text("first")
     application_profile.new_password(tmp_path)
     check()  # an interrupted run can be repeated
+
     (tmp_path / "ca.pem").write_text("mine")
     with pytest.raises(click.UsageError, match=r"ca\.pem would be replaced"):
         check()
+
     application_profile.write(tmp_path, "shop", chosen)
     chosen.tls.cacert.write_text("renewed")
     check()
