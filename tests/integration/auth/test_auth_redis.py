@@ -38,7 +38,9 @@ def to_text(reply: Any) -> Any:
     """Converts bytes and errors to text."""
     if isinstance(reply, list):
         return [to_text(each) for each in reply]
-    return reply.decode() if isinstance(reply, bytes) else str(reply) if isinstance(reply, Exception) else reply
+    if isinstance(reply, bytes):
+        return reply.decode()
+    return str(reply) if isinstance(reply, Exception) else reply
 
 
 class AuthRedisFixture(Accounts):
@@ -92,10 +94,13 @@ async def test_login_works_by_password_token_and_hello(node: AuthRedisFixture) -
     assert str(await conn.call("AUTH", "no token")).startswith("WRONGPASS")
     assert str(await conn.call("AUTH", "r-write", node.token("root"))).startswith("WRONGPASS")
     assert str(await conn.call("HELLO", "3")).startswith("NOAUTH")
+
     assert await conn.call("AUTH", "root", ROOT_PASSWORD) == "OK"
     assert await conn.call("GET", "b/1") == "theirs"
+
     assert await conn.call("RESET") == "RESET"
     assert str(await conn.call("GET", "b/1")).startswith("NOAUTH")
+
     hello = await conn.call("HELLO", "2", "AUTH", "root", ROOT_PASSWORD, "SETNAME", "me")
     assert hello[:2] == ["server", "kvstore"]
     assert await conn.call("GET", "b/1") == "theirs"
@@ -113,10 +118,12 @@ async def test_token_is_accepted_as_the_password_of_the_default_user(node: AuthR
 
 async def test_a_login_from_before_auth_is_enabled_stays_valid(node: AuthRedisFixture) -> None:
     node.change(AUTH_DISABLE)
-    logged_in, anonymous = await node.connect(), await node.connect()
+    logged_in = await node.connect()
+    anonymous = await node.connect()
     assert await logged_in.call("AUTH", "root", ROOT_PASSWORD) == "OK"
     assert str(await anonymous.call("AUTH", "root", "wrong wrong")).startswith("WRONGPASS")
     assert await anonymous.call("AUTH", "default", "anything") == "OK"
+
     node.change(AUTH_ENABLE, b"k" * 32, b"")
     assert await logged_in.call("GET", "b/1") == "theirs"
     assert str(await anonymous.call("GET", "b/1")).startswith("NOAUTH")
@@ -125,11 +132,13 @@ async def test_a_login_from_before_auth_is_enabled_stays_valid(node: AuthRedisFi
 async def test_only_the_first_login_with_a_password_is_hashed(
     node: AuthRedisFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    hashed, verify_password = [], passwords.verify_password
+    hashed = []
+    verify_password = passwords.verify_password
     monkeypatch.setattr(
         passwords, "verify_password", lambda record, text: hashed.append(text) or verify_password(record, text)
     )
     conn = await node.connect()
+
     replies = [await conn.call("AUTH", "root", text) for text in (ROOT_PASSWORD, "wrong wrong") * 2]
     assert [reply[:9] for reply in replies] == ["OK", "WRONGPASS"] * 2
     assert hashed == [ROOT_PASSWORD, "wrong wrong"]
@@ -148,6 +157,7 @@ async def test_only_the_forbidden_commands_of_a_pipeline_are_refused(node: AuthR
         conn.writer.write(hiredis.pack_command(("SET", key, "x")))
     replies = [str(await conn.read())[:6] for _ in range(3)]
     assert replies == ["OK", "NOPERM", "OK"]
+
     reading = await node.connect("r-read")
     for key in ("a/1", "b/1", "a/3"):
         reading.writer.write(hiredis.pack_command(("GET", key)))
@@ -167,6 +177,7 @@ async def test_queued_commands_are_authorized_again_at_exec(node: AuthRedisFixtu
     conn = await node.connect("r-write")
     await conn.call("MULTI")
     await conn.call("SET", "a/2", "x")
+
     node.change(USER_REVOKE, "r-write", "write")
     (reply,) = await conn.call("EXEC")
     assert str(reply).startswith("NOPERM")
@@ -174,7 +185,9 @@ async def test_queued_commands_are_authorized_again_at_exec(node: AuthRedisFixtu
 
 
 @pytest.mark.parametrize(
-    "command", [["SET", "a/2", "x"], ["DEL", "a/1"], ["SET", "a/2", "x", "NX"], ["SETEX", "a/2", "9", "x"]]
+    "command",
+    [["SET", "a/2", "x"], ["DEL", "a/1"], ["SET", "a/2", "x", "NX"], ["SETEX", "a/2", "9", "x"]],
+    ids=" ".join,
 )
 async def test_write_racing_a_revocation_is_not_applied(node: AuthRedisFixture, command: list[str]) -> None:
     node.change(ROLE_GRANT, "write", VERBS["delete"], b"a/", prefix_end(b"a/"))
@@ -184,9 +197,11 @@ async def test_write_racing_a_revocation_is_not_applied(node: AuthRedisFixture, 
     writing = asyncio.create_task(conn.call(*command))
     await node.store.entered.wait()
     node.store.entered.clear()
+
     # The operation is in flight, with the auth revision at which it was checked.
     node.change(USER_REVOKE, "r-write", "write")
     node.store.gate.set()
+
     assert str(await writing).startswith(("NOPERM", "LOADING AUTHCHANGED"))
     assert node.store.records == before
 
@@ -200,17 +215,21 @@ async def test_read_racing_a_revocation_returns_no_data(node: AuthRedisFixture) 
         node.store.entered.clear()
         reading = asyncio.create_task(conn.call(*command))
         await node.store.entered.wait()
+
         node.change(USER_REVOKE, "r-read", "read")
         node.store.gate.set()
+
         assert str(await reading).startswith("NOPERM"), command
         node.store.gate = None
 
 
 @pytest.mark.parametrize("command", ["SUBSCRIBE __keyspace@0__:a/1", "SUBSCRIBE a/channel", "PSUBSCRIBE a/*"])
 async def test_quiet_subscription_ends_when_permission_is_revoked(node: AuthRedisFixture, command) -> None:
-    conn, other = await node.connect("r-watch"), await node.connect("root")
+    conn = await node.connect("r-watch")
+    other = await node.connect("root")
     for each in (conn, other):
         assert (await each.call(*command.split()))[2] == 1
+
     node.change(USER_REVOKE, "r-watch", "watch")
     assert await conn.read() is None
     assert await other.call("PING") == ["pong", ""]
@@ -233,33 +252,41 @@ async def test_quiet_subscription_ends_when_its_token_expires(frequent_checks, n
 @pytest.mark.parametrize("loader", ["SCRIPT", "EVAL"])
 async def test_queued_script_is_cached_only_if_its_transaction_runs(node, loader, end) -> None:
     script = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end"
-    digest, conn = sha1(script.encode()).hexdigest(), await node.connect("root")
+    digest = sha1(script.encode()).hexdigest()
+    conn = await node.connect("root")
     await conn.call("SCRIPT", "FLUSH")
     await conn.call("WATCH", "a/watched")
     if end == "watched key":
         await conn.call("SET", "a/watched", "1")
+
     await conn.call("MULTI")
     await conn.call(*(("SCRIPT", "LOAD", script) if loader == "SCRIPT" else ("EVAL", script, 1, "a/1", "other")))
     assert await conn.call("EVALSHA", digest, 1, "a/1", "1") == "QUEUED"
     if end == "refused command":
         await conn.call("NOSUCH")
     await conn.call("DISCARD" if end == "DISCARD" else "EXEC")
+
     assert await conn.call("SCRIPT", "EXISTS", digest) == [end == "EXEC"]
     assert await conn.call("EXISTS", "a/1") == (end != "EXEC")
 
 
 async def test_discarded_signing_key_invalidates_tokens_on_open_connections(node: AuthRedisFixture) -> None:
-    conn, listener, by_password = await node.connect("root"), await node.connect("r-watch"), await node.connect()
+    conn = await node.connect("root")
+    listener = await node.connect("r-watch")
+    by_password = await node.connect()
     assert await by_password.call("AUTH", "root", ROOT_PASSWORD) == "OK"
     assert (await listener.call("SUBSCRIBE", "__keyspace@0__:a/1"))[0] == "subscribe"
+
     node.change(KEY_ADD, bytes(range(32)), 0)  # tokens signed with the previous key stay valid
     assert await conn.call("GET", "a/1") == "1"
+
     node.change(KEY_ADD, bytes(range(1, 33)), 1)
     assert await listener.read() is None
     for command in (["GET", "a/1"], ["SET", "a/1", "x"], ["KEYS", "a/*"], ["INCR", "a/1"], ["PING"]):
         assert str(await conn.call(*command)).startswith("NOAUTH"), command
     assert node.store.records[b"a/1"].value == b"1"
     assert await by_password.call("GET", "a/1") == "1"
+
     assert await conn.call("AUTH", node.token("root")) == "OK"
     assert await conn.call("GET", "a/1") == "1"
 
@@ -276,6 +303,7 @@ async def test_ttls_work_while_auth_is_enabled(node: AuthRedisFixture) -> None:
 async def test_a_popped_element_is_released_while_auth_is_enabled(node: AuthRedisFixture) -> None:
     conn = await node.connect("root")
     assert [await conn.call("RPUSH", "a/q", "job"), await conn.call("BLPOP", "a/q", "0")] == [1, ["a/q", "job"]]
+
     node.change(USER_ADD, "meanwhile", b"")
     await conn.call("PING")
     await eventually(lambda: not node.store.machine.collections.handouts)
@@ -284,11 +312,14 @@ async def test_a_popped_element_is_released_while_auth_is_enabled(node: AuthRedi
 
 async def test_a_blocked_client_that_loses_its_permission_gets_nothing(node: AuthRedisFixture) -> None:
     node.change(USER_GRANT, "r-read", "write")
-    worker, root = await node.connect("r-read"), await node.connect("root")
+    worker = await node.connect("r-read")
+    root = await node.connect("root")
     popped = asyncio.create_task(worker.call("BLPOP", "a/q", "0"))
     await eventually(lambda: node.server._services.waiters.blocked)
+
     node.change(USER_REVOKE, "r-read", "write")
     await root.call("RPUSH", "a/q", "job")
+
     assert (await popped).startswith("NOPERM")
     assert await root.call("LLEN", "a/q") == 1
 
@@ -309,7 +340,8 @@ async def test_refusal_is_the_same_whatever_the_keys_hold(node: AuthRedisFixture
     on_keys = [request for each in OPERATIONS if each.prefix == "a/" for request in each.requests]
     requests = [request.words for request in on_keys if isinstance(request, Redis)]
     keys = sorted({word for words in requests for word in words if word.startswith("a/")})
-    root, nobody = await node.connect("root"), await node.connect("nobody")
+    root = await node.connect("root")
+    nobody = await node.connect("nobody")
 
     async def refusal(words: tuple[str, ...]) -> tuple[Any, int]:
         before = node.gate.denied_total
@@ -326,6 +358,7 @@ async def test_refusal_is_the_same_whatever_the_keys_hold(node: AuthRedisFixture
     counts = [count for reply, count in absent.values() if reply.startswith("NOPERM")]
     assert len(counts) > 80
     assert set(counts) == {1}
+
     for name, *arguments in (["SET", "x"], ["RPUSH", "x"], ["XADD", "*", "f", "v"]):
         await root.call("FLUSHALL")
         for key in keys:
@@ -336,20 +369,28 @@ async def test_refusal_is_the_same_whatever_the_keys_hold(node: AuthRedisFixture
 async def test_flush_that_loses_its_permission_names_no_key(node: AuthRedisFixture) -> None:
     node.add_user("cleaner", "cleaning", ["delete"], b"")
     conn = await node.connect("cleaner")
-    node.store.gate, calls = asyncio.Event(), len(node.store.calls)
+    node.store.gate = asyncio.Event()
+    calls_before = len(node.store.calls)
     reply = asyncio.create_task(conn.call("FLUSHDB"))
-    await eventually(lambda: len(node.store.calls) > calls)
+    await eventually(lambda: len(node.store.calls) > calls_before)
+
     node.change(USER_REVOKE, "cleaner", "cleaning")
     node.store.gate.set()
+
     assert (await reply).startswith("NOPERM")
     assert "a/1" not in await reply
 
 
-@pytest.mark.parametrize(("prefix", "pattern", "channels"), [(b"a/", "*", ["a/c"]), (b"", "*c", ["b/c", "a/c"])])
+@pytest.mark.parametrize(
+    ("prefix", "pattern", "channels"),
+    [pytest.param(b"a/", "*", ["a/c"], id="one prefix"), pytest.param(b"", "*c", ["b/c", "a/c"], id="all channels")],
+)
 async def test_wide_pattern_delivers_only_the_channels_of_the_user_and_no_keys(node, prefix, pattern, channels):
     node.add_user("listener", "listener", ["subscribe"], prefix)
-    listener, root = await node.connect("listener"), await node.connect("root")
+    listener = await node.connect("listener")
+    root = await node.connect("root")
     assert await listener.call("PSUBSCRIBE", pattern) == ["psubscribe", pattern, 1]
+
     for words in (("SET", "a/c"), ("PUBLISH", "b/c"), ("PUBLISH", "a/c")):
         await root.call(*words, "text")
     assert [(await listener.read())[2] for _ in channels] == channels
@@ -358,7 +399,8 @@ async def test_wide_pattern_delivers_only_the_channels_of_the_user_and_no_keys(n
 
 async def test_consumer_cannot_reset_a_group_in_a_transaction(node):
     node.add_user("reports", "reports", ["read", "consume"], b"a/")
-    consumer, claim = await node.connect("reports"), ("XCLAIM", "a/s", "g", "c", 0, 1)
+    consumer = await node.connect("reports")
+    claim = ("XCLAIM", "a/s", "g", "c", 0, 1)
     await consumer.call("MULTI")
     assert await consumer.call(*claim) == "QUEUED"
     assert (await consumer.call(*claim, "lastid", 9)).startswith("NOPERM")
@@ -370,12 +412,15 @@ async def test_expired_keys_are_named_only_to_users_who_may_watch_their_database
     root, cache, channels = [await node.connect(user) for user in ("root", "cache", "channels")]
     assert (await cache.call("SUBSCRIBE", "__keyevent@2__:expired")).startswith("NOPERM")
     assert (await channels.call("PSUBSCRIBE", "__keyevent@*__:expired")).startswith("NOPERM")
+
     await cache.call("SUBSCRIBE", "__keyevent@1__:expired")
     await channels.call("PSUBSCRIBE", "*")
+
     await root.call("SET", "__db1__:k", "v", "PX", 1)
     node.store.now_ms += 10
     node.store.apply(expire_keys(1))
     await root.call("PUBLISH", "news", "hello")
+
     assert [(await conn.read())[-1] for conn in (cache, channels)] == ["k", "hello"]
 
 
@@ -385,9 +430,11 @@ async def test_expired_keys_are_named_only_to_users_who_may_watch_their_database
 )
 async def test_each_command_of_a_pipeline_is_authorized(node: AuthRedisFixture, form: str, position: int) -> None:
     node.add_user("app", "app", ["read", "write", "delete", "lease"], b"a/")
-    conn, root = await node.connect("app"), await node.connect("root")
+    conn = await node.connect("app")
+    root = await node.connect("root")
     keys = ["a/x", "a/y"]
     keys.insert(position, "b/x")
+
     conn.writer.write(b"".join(hiredis.pack_command(tuple(form.format(key).split())) for key in keys))
     assert [key for key in keys if str(await conn.read()).startswith("NOPERM")] == ["b/x"]
     assert [key for key in keys if await root.call("EXISTS", key)] == ["a/x", "a/y"]

@@ -56,7 +56,8 @@ def kv(kv_forks: ForkServer, endpoint: str, tmp_path: Path) -> Kv:
 
 def run_in_process(arguments: list[str]) -> tuple[int, bytes]:
     """Runs `kv` in this process, which is much faster than starting a process for each command."""
-    stdout, sys.stdout = sys.stdout, io.TextIOWrapper(io.BytesIO(), encoding="utf-8")
+    stdout = sys.stdout
+    sys.stdout = io.TextIOWrapper(io.BytesIO(), encoding="utf-8")
     try:
         code = main.run(arguments)
         return code, sys.stdout.buffer.getvalue()
@@ -69,6 +70,7 @@ async def test_output_of_each_command_in_each_mode(kv: Kv, store: MemoryStore, m
     for name in ("KV_ENDPOINTS", "KV_TIMEOUT", "COLUMNS"):
         monkeypatch.setenv(name, kv.env[name])
     monkeypatch.delenv("KV_OUTPUT", raising=False)
+
     commands: list[list[str | bytes]] = [
         ["put", "greeting", "hello"],
         ["put", b"\xff/odd", "line\nline"],
@@ -90,15 +92,19 @@ async def test_output_of_each_command_in_each_mode(kv: Kv, store: MemoryStore, m
         ["delete", "gone", "--level", "one"],
         ["receipt", "n1.e1.1"],
     ]
+
     transcripts = [await transcript(command) for command in in_each_mode(commands) + once]
     transcripts += [await transcript(command) for command in in_each_mode(at_level_one)]
+
     store.alarms.append({"code": "clock_drift", "node": "n1", "detail": "the clock of n1 is +2500 ms from the median"})
     for command in ["status"], ["doctor"]:
         transcripts.append(await transcript(command, code=1 if command == ["doctor"] else 0))
+
     store.commit_pending()
     for command in in_each_mode([["receipt", "n1.e1.1"]]):
         transcripts.append(await transcript(command))
     transcripts.append(await transcript(["receipt", "n1.e1.99"], code=5))
+
     check_golden("outputs", "".join(transcripts))
 
 
@@ -118,7 +124,8 @@ async def transcript(command: list[str | bytes], code: int = 0) -> str:
 
 async def test_options_before_the_command_also_apply(kv: Kv) -> None:
     await kv("put", "k", "v")
-    before, after = await kv("-o", "json", "get", "k"), await kv("get", "k", "-o", "json")
+    before = await kv("-o", "json", "get", "k")
+    after = await kv("get", "k", "-o", "json")
     assert before == after
     assert json.loads(before.out)["value_base64"] == "dg=="
 
@@ -136,6 +143,7 @@ async def test_refusal_and_unknown_outcome_are_distinguishable(kv: Kv, store: Me
     refused = await kv("put", "k", "v")
     store.fail = DeadlineExceeded("the write was appended but not committed in time")
     unknown = await kv("put", "k", "v")
+
     assert (refused.code, refused.out) == (4, b"")
     assert "Nothing was applied." in refused.err
     assert (unknown.code, unknown.out) == (5, b"")
@@ -155,10 +163,12 @@ async def test_unknown_outcome_is_resolved_with_the_printed_idempotency_key(kv: 
     key = re.search(r"--idempotency-key (\w+)", unknown.err)
     assert unknown.code == 5
     assert key is not None
+
     store.apply_submitted = apply  # type: ignore[method-assign]
     assert (await kv("get", "k")).out == b"v"
     again = await kv("put", "k", "v", "--if-absent", "--idempotency-key", key[1])
     assert (again.code, again.out) == (0, b"revision 1, level quorum, acknowledged by 1 (1 needed)\n")
+
     other = await kv("put", "k", "w", "--idempotency-key", key[1])
     assert (other.code, other.out) == (7, b"")
     assert store.revision == 1
@@ -169,9 +179,11 @@ async def test_level_one_prints_a_receipt_and_the_next_step(kv: Kv, store: Memor
     written = await kv("put", "k", "v", "--level", "one")
     assert (written.code, written.out) == (0, b"pending, receipt n1.e1.1\n")
     assert written.err.endswith("To see its outcome: kv receipt n1.e1.1 --wait\n")
+
     waiting = await kv("receipt", "n1.e1.1", "--wait", "--timeout", "0.2")
     assert (waiting.code, waiting.out) == (0, b"pending\n")
     assert "waits for a leader" in waiting.err
+
     await kv("put", "k", "newer")
     superseded = asyncio.create_task(kv("receipt", "n1.e1.1", "--wait", "--timeout", "20"))
     while ("receipt", "n1.e1.1") not in [call[:2] for call in store.calls[-2:]]:
@@ -181,6 +193,7 @@ async def test_level_one_prints_a_receipt_and_the_next_step(kv: Kv, store: Memor
     assert (ended.code, ended.out) == (1, b"superseded\n")
     assert "the write changed nothing" in ended.err
     assert (await kv("get", "k", "--level", "all")).out == b"newer"
+
     lost = await kv("receipt", "n1.e1.9")
     assert (lost.code, lost.out) == (5, b"unknown, lost\n")
     assert "Read the key" in lost.err
@@ -192,10 +205,12 @@ async def test_level_one_prints_a_receipt_and_the_next_step(kv: Kv, store: Memor
 async def test_historical_value_is_read_by_time(kv: Kv, store: MemoryStore, monkeypatch: pytest.MonkeyPatch) -> None:
     await kv("put", "k", "old")
     monkeypatch.setattr(Machine, "revision_at", lambda _, ms: {1_774_630_800_000: 1}[ms])
+
     done = await kv("get", "k", "--at", "2026-03-27T17:00:00Z")
     assert (done.code, done.out) == (0, b"old")
     assert done.err.endswith("revision 1\n")
     assert [call[0] for call in store.calls[-2:]] == ["revision_at", "get"]
+
     assert (await kv("get", "k", "--at", "soon")).code == 2
     assert (await kv("get", "k", "--at", "now", "--revision", "1")).code == 2
 
@@ -212,7 +227,9 @@ async def test_key_tree_round_trips_through_import_and_export(kv: Kv, store: Mem
     (tmp_path / "tree" / "a.py").write_bytes(b"print()\n")
     (tmp_path / "tree" / "sub" / "b.bin").write_bytes(b"\xff\x00")
     (tmp_path / "tree" / "link").symlink_to("a.py")
+
     done = await kv("import", "--tree", "tree", "--prefix", "src/", "-o", "json")
+
     summary = json.loads(done.out)
     assert done.code == 0
     assert (summary["keys"], summary["bytes"], summary["retries"], summary["complete"]) == (2, 10, 0, True)
@@ -225,6 +242,7 @@ async def test_key_tree_round_trips_through_import_and_export(kv: Kv, store: Mem
     exported = await kv("export", "out.ndjson")
     assert (exported.code, exported.out, exported.err) == (0, b"", "kv: exported 2 keys to out.ndjson\n")
     assert sorted(path.name for path in tmp_path.iterdir()) == ["out.ndjson", "tree"]
+
     before = dict(store.records)
     store.clear()
     lines = (tmp_path / "out.ndjson").read_bytes()
@@ -233,7 +251,9 @@ async def test_key_tree_round_trips_through_import_and_export(kv: Kv, store: Mem
         done = await kv("import", *arguments, stdin=stdin)
         assert (done.code, done.out) == (0, b"")
         assert done.err.startswith("kv: imported 2 keys, 10 B in ")
-        assert {k: r.value for k, r in store.records.items()} == {k: r.value for k, r in before.items()}
+        assert {key: record.value for key, record in store.records.items()} == {
+            key: record.value for key, record in before.items()
+        }
 
 
 async def test_import_names_its_invalid_lines(kv: Kv, store: MemoryStore) -> None:
@@ -247,13 +267,16 @@ async def test_a_watch_runs_a_command_on_each_change(kv: Kv, store: MemoryStore)
     await kv("put", "a", "1 ")
     await kv("put", "--", "-b", "2")
     await kv("delete", "a")
+
     print_event = ["sh", "-c", 'echo "$KV_WATCH_REVISION $KV_WATCH_EVENT $KV_WATCH_KEY [$(cat)]"']
     done = await kv("watch", "--prefix", "", "--from", "1", "--limit", "3", "--", *print_event)
     assert (done.code, done.out.decode()) == (0, "1 put a [1 ]\n2 put -b [2]\n3 delete a []\n")
+
     # If no key precedes --, the argument after it is the key, as usual.
     assert (await kv("watch", "--from", "1", "--limit", "1", "--", "-b")).out == b"2\tput\t-b\t2\n"
     event = await kv("watch", "-o", "json", "--from", "1", "--limit", "1", "--", "-b", "--", "cat")
     assert (json.loads(event.out)["key"], json.loads(event.out)["event"]) == ("-b", "put")
+
     failed = await kv("watch", "a", "--from", "1", "--", "sh", "-c", "exit 9")
     assert failed.code == 9
     assert "To resume at this change, use --from 1" in failed.err
@@ -264,6 +287,7 @@ async def test_a_watch_runs_a_command_on_each_change(kv: Kv, store: MemoryStore)
 async def test_a_file_is_read_to_its_end_before_anything_is_written(kv: Kv, store: MemoryStore, tmp_path: Path) -> None:
     good = '{"key":"a","value":"1"}\n'
     (tmp_path / "data").write_text(good + 1_000 * "nonsense\n" + good)
+
     done = await kv("import", "data", "-o", "json")
     assert (done.code, json.loads(done.out)["keys"], dict(store.records)) == (7, 0, {})
     first, second = done.err.splitlines()
@@ -276,11 +300,13 @@ async def test_every_export_format_is_imported_under_another_prefix(kv: Kv, stor
     for key, value in values.items():
         await kv("put", b"app/" + key, "-", stdin=value)
     await kv("put", "other/x", "1")
+
     for file_format in ("ndjson", "json", "env"):
         assert (await kv("export", "--strip-prefix", "app/", "--format", file_format, file_format)).code == 0
         assert (await kv("import", file_format, "--prefix", f"{file_format}/")).code == 0
         found = {key: record.value for key, record in store.records.items() if key.startswith(file_format.encode())}
         assert found == {f"{file_format}/".encode() + key: value for key, value in values.items()}
+
     variables = await kv("export", "--format", "env", "all.env")
     assert (variables.code, (tmp_path / "all.env").exists()) == (7, False)
     assert "'app/HOST' cannot be written as NAME=VALUE" in variables.err
@@ -292,8 +318,10 @@ async def test_import_survives_a_loss_of_quorum(kv: Kv, store: MemoryStore) -> N
     while len(store.calls) < 12:
         await store.entered.wait()
         await asyncio.sleep(0.01)
+
     store.fail = None
     done = await importing
+
     assert done.code == 0
     assert json.loads(done.out)["retries"] >= 11
     assert store.records[b"a"].value == b"1"
@@ -310,6 +338,7 @@ async def test_an_import_that_gives_up_says_what_to_do(kv: Kv, store: MemoryStor
 async def test_an_export_that_fails_leaves_no_file(kv: Kv, store: MemoryStore, tmp_path: Path) -> None:
     (tmp_path / "out.ndjson").write_bytes(b"older")
     store.fail = NoQuorum("1 of 3 voters is reachable")
+
     done = await kv("export", "out.ndjson")
     assert done.code == 4
     assert [path.name for path in tmp_path.iterdir()] == ["out.ndjson"]
@@ -320,6 +349,7 @@ async def test_export_ends_quietly_when_its_reader_exits(kv: Kv) -> None:
     await kv("put", "k", "-", stdin=b"x" * 1_000_000)
     read, write = os.pipe()
     os.close(read)
+
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "kvcli", "export", stdout=write, stderr=asyncio.subprocess.PIPE, env=kv.env
     )
@@ -341,11 +371,10 @@ async def test_exit_code_gives_the_write_outcome_when_output_is_full(
         return code, capsys.readouterr().err
 
     no_room = "kv: standard output: No space left on device"
-    assert await run_into_full_device("put", "k", "v") == (
-        0,
-        f"{no_room}. The operation succeeded, but its output is lost.\n",
-    )
+    output_lost = f"{no_room}. The operation succeeded, but its output is lost.\n"
+    assert await run_into_full_device("put", "k", "v") == (0, output_lost)
     assert store.records[b"k"].value == b"v"
+
     assert await run_into_full_device("get", "k") == (8, f"{no_room}\n")
     assert await run_into_full_device("get", "", "--prefix") == (8, f"{no_room}\n")
     assert (await run_into_full_device("delete", "k"))[0] == 0
@@ -371,13 +400,16 @@ async def test_deleting_all_keys_asks_for_confirmation_when_interactive(
     for no in "n\n", "\n", "":
         code, stderr = await run_with_input(no, *everything)
         assert (code, "delete all 2 keys?" in stderr, len(store.records)) == (4, True, 2)
+
     assert await run_with_input("", *everything, "--dry-run") == (0, "")
     assert await run_with_input("", "--prefix", "a") == (0, "")
     code, stderr = await run_with_input("y\n", "--start", "")
     assert (code, "delete the only key?" in stderr, len(store.records)) == (0, True, 0)
+
     await kv("put", "a", "v")
     assert await run_with_input("", *everything, "--yes") == (0, "")
     assert not store.records
+
     await kv("put", "a", "v")
     assert (await kv("delete", *everything)).out == b"1 key removed, revision 8\n"
 
@@ -390,6 +422,7 @@ SHORT_BENCH = ("--seconds", "0.3", "--warmup", "0.1", "--clients", "4", "--keys"
 async def test_bench_measures_and_cleans_up(kv: Kv, store: MemoryStore, operation: str, protocol: str) -> None:
     done = await kv("bench", operation, "--protocol", protocol, *SHORT_BENCH)
     result = json.loads(done.out)
+
     assert (done.code, done.err) == (0, "")
     assert result["operations"] > 0
     assert set(result["by_operation"]) == ({"put", "get"} if operation == "mixed" else {operation})
@@ -433,4 +466,5 @@ async def test_same_seed_produces_the_same_requests(kv: Kv, store: MemoryStore) 
         await kv("bench", "mixed", "--seed", seed, "--clients", "1", "--count", "40", "--warmup", "0", "--keys", "9")
         done = [call for call in store.calls[before:] if call[0] in ("put", "get")]
         requests.append([(call[0], bytes(call[1]).rsplit(b"/")[-1]) for call in done])
+
     assert requests[0] == requests[1] != requests[2]

@@ -38,9 +38,9 @@ from tests.support.store.keyspace import apply, contents, fill, new_store, run, 
 HOUR_MS = 3_600_000
 KEYS = [
     KeyPart(b"plain", "string", [b"1"]),
-    KeyPart(b"session", "string", [b"ada"], 10 * HOUR_MS),
+    KeyPart(b"session", "string", [b"ada"], ttl_ms=10 * HOUR_MS),
     KeyPart(b"queue", "list", [b"a", b"\xff\n"]),
-    KeyPart(b"user", "hash", [(b"name", b"ada")], 10 * HOUR_MS),
+    KeyPart(b"user", "hash", [(b"name", b"ada")], ttl_ms=10 * HOUR_MS),
     KeyPart(b"tags", "set", [b"x"]),
     KeyPart(b"ranking", "zset", [(b"ada", 1.5), (b"bob", 2.0)]),
     KeyPart(b"events", "stream", [StreamEvent("1-1", ((b"f", b"v"),))]),
@@ -97,10 +97,12 @@ def backup_of(frames, directory: Path) -> bytes:
 
 async def test_get_shows_type_size_and_contents(kv) -> None:
     assert await kv("get queue") == ("a\n\\xff\\n\n", "kv: 'queue' is a list of 2 elements, 1.4 KiB\n")
+
     out, err = await kv("get user")
     assert out == "name\tada\n"
     assert err.startswith("kv: 'user' is a hash of 1 field, ")
     assert err.endswith("expires in 10h\n")
+
     assert [(await kv(f"get {key}"))[0] for key in ("ranking", "events")] == ["ada\t1.5\nbob\t2\n", "1-1\tf=v\n"]
     assert "has no history" in (await kv("get queue --revision 1", code=1))[1]
     assert "does not exist" in (await kv("get absent", code=1))[1]
@@ -109,6 +111,7 @@ async def test_get_shows_type_size_and_contents(kv) -> None:
 async def test_listing_strings_mentions_keys_of_other_types(kv) -> None:
     out, err = await kv("get '' --prefix --keys-only")
     assert (out, "4 collections and 1 stream" in err) == ("plain\nsession\n", True)
+
     out, _ = await kv("get '' --prefix --all-types --limit 3")
     assert [line.split("\t")[:3] for line in out.splitlines()] == [
         ["events", "stream", "1"],
@@ -124,6 +127,7 @@ async def test_export_contains_all_keys_except_held_locks(kv, store: MemoryStore
     expected = typed_values(store)
     lease = apply(store, commands.grant(HOUR_MS)).revision
     apply(store, commands.put(b"nightly/" + file_format.encode() % lease, b"", None, None, lease))
+
     assert "left out 1 key of held locks or elections, such as 'nightly/" in (await kv("export --strict file"))[1]
     await kv("import file --prefix copy/")
     assert typed_values(store, b"copy/") == expected
@@ -144,6 +148,7 @@ async def test_string_only_format_warns_and_fails_with_strict(kv, option: str) -
     assert len(out.splitlines()) == 2
     assert "warning: left out 1 stream, 1 list, 1 zset, 1 set and 1 hash" in err
     assert "warning: 1 key with a time to live will not expire" in err
+
     assert "'events' is a stream" in (await kv(f"export {option} --strict file", code=7))[1]
     assert "'session' has a time to live" in (await kv(f"export {option} --strict --prefix s file", code=7))[1]
     assert not Path("file").exists()
@@ -166,7 +171,9 @@ async def test_an_import_replaces_other_types_and_skips_expired_keys(kv, store: 
         {"key": "plain", "type": "list", "value": list(range(2_500))},
         {"key": "old", "type": "string", "expires_at_ms": 1.0, "value": ["x"]},
     )
+
     summary = json.loads((await kv("import file -o json"))[0])
+
     assert (summary["keys"], summary["expired"]) == (2, 1)
     assert store.machine.get(b"queue").value == b"now a string"
     assert list(store.machine.collections.get(b"plain").elements) == [b"%d" % number for number in range(2_500)]
@@ -176,14 +183,24 @@ async def test_an_import_replaces_other_types_and_skips_expired_keys(kv, store: 
 @pytest.mark.parametrize(
     ("record", "message"),
     [
-        ({"type": "list", "value": ["x"], "more": True}, "the rest of this key is missing"),
-        ({"type": "list", "value": ["x"], "part": 1}, "an earlier part of this key is missing"),
-        ({"type": "queue", "value": ["x"]}, '"type" must be one of'),
-        ({"type": "hash", "value": ["x"]}, "expected a pair"),
-        ({"value": "x", "ttl": "5m"}, '"ttl" must be a number of seconds'),
-        ({"value": "x", "ttl": 5, "ttl_ms": 5}, "but not both"),
-        ({"value": "x", "db": 16}, "the store has no database 16"),
-        ({"type": "list", "value": ["x"], "ttl_ms": 1.5}, '"ttl_ms" must be a whole number'),
+        pytest.param(
+            {"type": "list", "value": ["x"], "more": True}, "the rest of this key is missing", id="last part missing"
+        ),
+        pytest.param(
+            {"type": "list", "value": ["x"], "part": 1},
+            "an earlier part of this key is missing",
+            id="first part missing",
+        ),
+        pytest.param({"type": "queue", "value": ["x"]}, '"type" must be one of', id="unknown type"),
+        pytest.param({"type": "hash", "value": ["x"]}, "expected a pair", id="field without a value"),
+        pytest.param({"value": "x", "ttl": "5m"}, '"ttl" must be a number of seconds', id="ttl with a unit"),
+        pytest.param({"value": "x", "ttl": 5, "ttl_ms": 5}, "but not both", id="two ttls"),
+        pytest.param({"value": "x", "db": 16}, "the store has no database 16", id="unknown database"),
+        pytest.param(
+            {"type": "list", "value": ["x"], "ttl_ms": 1.5},
+            '"ttl_ms" must be a whole number',
+            id="fraction of a millisecond",
+        ),
     ],
 )
 async def test_a_file_with_an_invalid_record_imports_nothing(
@@ -198,7 +215,8 @@ async def test_a_file_with_an_invalid_record_imports_nothing(
 async def test_key_chunk_with_an_unknown_outcome_is_not_imported_twice(
     kv, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    restore, calls = AsyncClient.restore, []
+    restore = AsyncClient.restore
+    calls = []
 
     async def lose_every_other_response(self, parts, **options):
         calls.append(await restore(self, parts, **options))
@@ -219,8 +237,10 @@ async def test_delete_reports_skipped_types_and_all_types_flag_deletes_them(
     assert "'queue' is a list; --all-types deletes it" in (await kv("delete queue", code=1))[1]
     assert await kv("delete queue --all-types") == ("1 key removed\n", "")
     await kv("delete queue --all-types", code=1)
+
     out, err = await kv("delete --start s")
     assert (out.startswith("1 key removed"), "not removed: 2 collections in this range" in err) == (True, True)
+
     fill(store, KeyPart(b"second", "string", [b"2"]))
     store.machine._contents.settings[CHANGES_MAX] = 1
     assert "add --all-types" in (await kv("delete --prefix '' --yes", code=7))[1]
@@ -236,10 +256,10 @@ async def test_du_shows_databases_prefixes_and_the_largest_keys(kv, store: Memor
     assert ["1", "1", "1.0", "MiB", "99%"] in rows
     assert ["__db1__:celery:*", "1", "1.0", "MiB", "99%"] in rows
     assert rows[-1] == ["__db1__:celery:queue", "list", "1", "1.0", "MiB", "-"]
-    assert (
-        json.loads((await kv("du -o json"))[0])["memory_bytes"]
-        == store.machine.data_bytes + store.machine.uncounted_bytes
-    )
+
+    usage = json.loads((await kv("du -o json"))[0])
+    assert usage["memory_bytes"] == store.machine.data_bytes + store.machine.uncounted_bytes
+
     await kv("settings set db1_bytes_max 8MiB")
     assert ["1", "1", "1.0", "MiB", "99%", "8.0", "MiB"] in [line.split() for line in (await kv("du"))[0].splitlines()]
 
@@ -248,12 +268,15 @@ async def test_backup_counts_keys_of_all_types_and_they_can_be_extracted(
     kv, store: MemoryStore, tmp_path: Path
 ) -> None:
     store.advance_log_time(4_000_000_000_000)  # the backup's deadlines lie in the future
-    store.backup_bytes, expected = backup_of(store.machine.snapshot(), tmp_path), typed_values(store)
+    store.backup_bytes = backup_of(store.machine.snapshot(), tmp_path)
+    expected = typed_values(store)
+
     for command in ("save", "verify"):
         assert "7 keys (2 strings, 4 collections and 1 stream)" in (await kv(f"snapshot {command} backup"))[0]
     assert (await kv("snapshot get backup ranking"))[0] == "ada\t1.5\nbob\t2\n"
     assert "4 collections and 1 stream" in (await kv("snapshot get backup '' --prefix"))[1]
     assert "the time to live of 1 string is not included" in (await kv("snapshot get backup session -o json"))[1]
+
     Path("file").write_text((await kv("snapshot get backup '' --prefix --all-types -o json"))[0])
     await kv("import file --prefix copy/")
     assert {key: (value, bool(ttl)) for key, (value, ttl) in typed_values(store, b"copy/").items()} == {
@@ -264,10 +287,10 @@ async def test_backup_counts_keys_of_all_types_and_they_can_be_extracted(
 @pytest.mark.parametrize(
     ("change", "newer"),
     [
-        ({"format": 99}, True),
-        ({"vectors": 1, "settings": {FEATURE_LEVEL: LEVEL + 1}}, True),
-        ({"settings": default_settings() | {FEATURE_LEVEL: LEVEL + 1}}, True),
-        ({"vectors": 1}, False),
+        pytest.param({"format": 99}, True, id="newer format"),
+        pytest.param({"vectors": 1, "settings": {FEATURE_LEVEL: LEVEL + 1}}, True, id="unknown field at a newer level"),
+        pytest.param({"settings": default_settings() | {FEATURE_LEVEL: LEVEL + 1}}, True, id="newer level"),
+        pytest.param({"vectors": 1}, False, id="unknown field"),
     ],
 )
 async def test_a_backup_of_a_newer_cluster_is_saved_without_verification(
@@ -276,6 +299,7 @@ async def test_a_backup_of_a_newer_cluster_is_saved_without_verification(
     first, *rest = store.machine.snapshot()
     kind, header = msgpack.unpackb(first)
     store.backup_bytes = backup_of([msgpack.packb((kind, header | change)), *rest], tmp_path)
+
     _, err = await kv("snapshot save backup", code=0 if newer else 7)
     assert Path("backup").exists() == newer
     if newer:
@@ -300,8 +324,10 @@ async def test_records_keep_their_databases_and_times_to_live(kv, store: MemoryS
         {"key": "ms", "value": "x", "ttl_ms": HOUR_MS},
         {"key": "never", "value": "x", "ttl": 0},
     )
+
     assert "would merge the databases 0 and 2" in (await kv("import file --database 1", code=7))[1]
     assert "warning" not in (await kv("import file --prefix c/"))[1]
+
     hours = {key: ttl for (key, _), (_, ttl) in typed_values(store).items() if b"c/" in key}
     assert hours == {
         b"c/color": None,
@@ -313,15 +339,20 @@ async def test_records_keep_their_databases_and_times_to_live(kv, store: MemoryS
     }
     assert [store.machine.get(key).value for key in (b"c/color", b"__db2__:c/color")] == [b"red", b"blue"]
     assert (await kv("get __db3__:c/cart"))[0] == "tea\t2\n"
+
     write_lines(dumped(40, "color", -1, "string", "green"))
     await kv("import file --database 4")
     assert store.machine.get(b"__db4__:color").value == b"green"
 
 
-@pytest.mark.parametrize("contents", [{"value": "x"}, {"type": "hash", "value": {"a": "b"}}])
+@pytest.mark.parametrize(
+    "contents",
+    [pytest.param({"value": "x"}, id="string"), pytest.param({"type": "hash", "value": {"a": "b"}}, id="hash")],
+)
 async def test_every_reply_of_pttl_is_a_valid_ttl_ms(kv, store: MemoryStore, contents: dict) -> None:
     replies = {"p/never": -1, "p/gone": -2, "p/hour": HOUR_MS, "p/year 9999": 250_000_000_000_000}
     write_lines(*({"key": key, "ttl_ms": ttl_ms, **contents} for key, ttl_ms in replies.items()))
+
     summary = json.loads((await kv("import file -o json"))[0])
     assert (summary["expired"], summary["shortened"]) == (1, 1)
     hours = {key: ttl for (key, _), (_, ttl) in typed_values(store, b"p/").items()}
@@ -336,6 +367,7 @@ async def test_members_that_are_not_stored_get_a_warning(kv) -> None:
         {"key": "d", "type": "list", "value": ["x"] * 1_001, "TTL": 5},
         json.loads((await kv("get plain -o json"))[0]),
     )
+
     out, err = await kv("import file -o json")
     assert json.loads(out)["ignored"] == {"flags": 1, "version": 1, "TTL": 2}
     assert err.count("warning: ignored the member 'flags' of 1 key") == 1
@@ -395,12 +427,12 @@ async def test_counts_of_a_stream_beyond_64_bits_are_capped_in_replies_and_expor
 @pytest.mark.parametrize(
     ("head", "command"),
     [
-        (b"REDIS0010\xfa\tredis-ver\x067.0.15\xfa\x08aof-base\xc0\x00", "--dbfilename file"),
-        (b"VALKEY080\xfa\nvalkey-ver", "valkey-server"),
-        (b"REDIS0010\xfa\x08aof-base\xc0\x01", "--appendonly yes"),
-        (b"#TS:1700000000\r\n*2\r\n$6\r\nSELECT\r\n", "--appendonly yes"),
-        (b"file appendonly.aof.1.base.rdb seq 1 type b\n", "--appendonly yes"),
-        (bytes(16) + b"\xed\xda\x0c\xed", "etcdctl snapshot restore file"),
+        pytest.param(b"REDIS0010\xfa\tredis-ver\x067.0.15\xfa\x08aof-base\xc0\x00", "--dbfilename file", id="rdb"),
+        pytest.param(b"VALKEY080\xfa\nvalkey-ver", "valkey-server", id="valkey"),
+        pytest.param(b"REDIS0010\xfa\x08aof-base\xc0\x01", "--appendonly yes", id="aof base"),
+        pytest.param(b"#TS:1700000000\r\n*2\r\n$6\r\nSELECT\r\n", "--appendonly yes", id="aof"),
+        pytest.param(b"file appendonly.aof.1.base.rdb seq 1 type b\n", "--appendonly yes", id="aof manifest"),
+        pytest.param(bytes(16) + b"\xed\xda\x0c\xed", "etcdctl snapshot restore file", id="etcd"),
     ],
 )
 async def test_data_files_of_other_stores_are_recognized(kv, head: bytes, command: str) -> None:
@@ -445,10 +477,12 @@ async def redis(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
     if request.param == "kvstore":
         server = RedisServer(MemoryStore(), Metrics(), listen=("127.0.0.1", 0), drain_s=0.0)
         await server.start()
-        await send_commands(address := f"127.0.0.1:{server.address[1]}", REDIS_WRITES)
+        address = f"127.0.0.1:{server.address[1]}"
+        await send_commands(address, REDIS_WRITES)
         yield address
         await server.close()
         return
+
     if not shutil.which("redis-server"):
         pytest.skip("needs redis-server")
     (port,) = free_ports(1)
@@ -456,7 +490,8 @@ async def redis(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
     with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=tmp_path) as process:
         try:
             assert any(b"Ready to accept" in line for line in process.stdout)
-            await send_commands(address := f"127.0.0.1:{port}", REDIS_WRITES)
+            address = f"127.0.0.1:{port}"
+            await send_commands(address, REDIS_WRITES)
             yield address
         finally:
             process.kill()
@@ -468,10 +503,12 @@ async def test_an_import_from_redis_copies_all_types(
 ) -> None:
     monkeypatch.setattr(cli_limits, "IMPORT_REDIS_ELEMENTS_MAX", chunk)
     assert "verified: 8 keys are equal" in (await kv(f"import redis://{redis}/1"))[1]
+
     copied = typed_values(store, b"__db1__:")
     assert copied[b"session", "string"] == (b"ada", 10)
     assert copied[b"queue", "List"] == ([repr(each) for each in b"a b c d e".split()], 10)
     assert copied[b"ranking", "SortedSet"] == (["b'c'", "-inf", "b'a'", "0.1", "b'd'", "3.0", "b'b'", "inf"], None)
+
     server = RedisServer(store, Metrics(), listen=("127.0.0.1", 0), drain_s=0.0)
     await server.start()
     await send_commands(redis, "XACK events g 1-1")  # a deleted event is not pending in the copy
@@ -516,9 +553,11 @@ def replace_reply(monkeypatch: pytest.MonkeyPatch, name: bytes, reply) -> None:
 async def test_keys_that_only_the_copy_has_are_reported_or_deleted(kv, store: MemoryStore, redis: str) -> None:
     await kv(f"import valkey://{redis}/1")
     await send_commands(redis, "DEL queue session events")
+
     _, err = await kv(f"import redis://{redis}/1")
     assert "only the copy has 3 keys" in err
     assert "verified" not in err
+
     before = typed_values(store)
     assert "verified: 5 keys" in (await kv(f"import redis://{redis}/1 --delete-extra --in-flight 2"))[1]
     deleted = {key for key, _ in before.keys() - typed_values(store).keys()}
@@ -529,13 +568,17 @@ async def test_deleting_extra_keys_spares_what_flushdb_spares(kv, store: MemoryS
     spared = [b"__protected__/config/", b"config/a", b"fleet/a", b"__db2__:a"]
     fill(store, *(KeyPart(key, "string", [b""]) for key in [*spared, b"stale"]))
     apply(store, commands.put(b"lock", b"", None, None, apply(store, commands.grant(10_000)).revision))
+
     await kv(f"import redis://{redis}/1 --database 0 --prefix part/ --delete-extra")
     assert store.machine.get(b"stale")
+
     await kv(f"import redis://{redis}/1 --database 0 --delete-extra")
     assert [key for key in [*spared, b"lock", b"stale"] if not store.machine.get(key)] == [b"stale"]
 
 
-@pytest.mark.parametrize("info", [b"cluster_enabled:1\r\n", Forbidden("NOPERM")])
+@pytest.mark.parametrize(
+    "info", [pytest.param(b"cluster_enabled:1\r\n", id="cluster"), pytest.param(Forbidden("NOPERM"), id="INFO refused")]
+)
 async def test_nothing_is_deleted_if_the_source_may_be_one_shard(kv, redis: str, info, monkeypatch) -> None:
     replace_reply(monkeypatch, b"INFO", lambda: info)
     assert "Redis Cluster" in (await kv(f"import redis://{redis}/1 --delete-extra", code=7))[1]
@@ -547,6 +590,7 @@ async def test_a_replica_whose_link_is_down_is_refused(kv, store: MemoryStore, r
     await send_commands(redis, f"REPLICAOF 127.0.0.1 {free_ports(1)[0]}")
     assert "may be out of date" in (await kv(f"import redis://{redis}/1", code=3))[1]
     assert not typed_values(store, b"__db1__:")
+
     assert "warning: the server is a replica" in (await kv(f"import redis://{redis}/1 --no-verify"))[1]
     assert len(typed_values(store, b"__db1__:")) == 8
 
@@ -564,6 +608,7 @@ async def test_a_hash_whose_fields_expire_differs(kv, redis: str, monkeypatch: p
         await send_commands(redis, "HEXPIRE user 3600 FIELDS 1 b")
     except AssertionError:  # before Redis 7.4
         replace_reply(monkeypatch, b"HPTTL", lambda: [-1, HOUR_MS, -1, -1])
+
     for chunk in (2, 10_000):
         monkeypatch.setattr(cli_limits, "IMPORT_REDIS_ELEMENTS_MAX", chunk)
         _, err = await kv(f"import redis://{redis}/1", code=7)
@@ -584,6 +629,7 @@ async def test_eviction_is_named_as_the_cause_of_missing_keys(kv, kv_store, redi
     await send_commands(redis, ",".join(f"SET page{number} {'x' * 20_000} EX 3600" for number in range(10)))
     await kv("settings set db1_bytes_max 100000")
     await kv("settings set db1_evict 1")
+
     _, err = await kv(f"import redis://{redis}/1", code=7)
     assert ("raise db1_bytes_max" in err, "writers" in err) == (True, False)
 
@@ -593,6 +639,7 @@ def test_redis_urls_are_parsed() -> None:
     assert parse_url("redis://old/3", "secret")[1:3] == (3, (b"secret",))
     assert parse_url("redis://ada:p%40ss@[::1]:7000?db=2", "other")[:3] == ("[::1]:7000", 2, (b"ada", b"p@ss"))
     assert parse_url("rediss://old?ssl_ca_certs=ca.pem", None).tls.cacert == "ca.pem"
+
     for url in ("redis://:secret@old/x", "redis://:sec/ret@old", "redis://secret@old", "redis://old?password=secret"):
         with pytest.raises(ValueError, match=r"URL|redis://HOST") as raised:
             parse_url(url, None)
