@@ -15,6 +15,7 @@ from kvcli.process.child import run_while_held
 from kvcli.process.terminal import Terminal
 from tests.support.cli.terminal import JobTerminal
 from tests.support.fakes.held_lock import FakeHeldLock
+from tests.support.steady import wait_for
 
 PATIENCE_S = 30.0
 
@@ -128,6 +129,15 @@ async def test_losing_the_lock_ends_the_command_and_its_descendants(
     pid = tmp_path / "pid"
     held = FakeHeldLock(0.0)
     script = f"trap '' TERM; sleep 600 & echo $! > {pid}; wait"  # both processes ignore SIGTERM
+    popen = subprocess.Popen
+
+    def popen_and_wait_for_descendant(*arguments: Any, **options: Any) -> "subprocess.Popen[bytes]":
+        """The lock is lost from the start, so the signal could otherwise arrive before the shell has set its trap."""
+        child = popen(*arguments, **options)
+        wait_for(lambda: pid.exists() and pid.read_text())
+        return child
+
+    monkeypatch.setattr(subprocess, "Popen", popen_and_wait_for_descendant)
 
     assert await run("sh", "-c", script, held=held) == 5
     assert has_ended(pid)

@@ -185,8 +185,9 @@ async def test_level_one_prints_a_receipt_and_the_next_step(kv: Kv, store: Memor
     assert "waits for a leader" in waiting.err
 
     await kv("put", "k", "newer")
+    store.calls.clear()
     superseded = asyncio.create_task(kv("receipt", "n1.e1.1", "--wait", "--timeout", "20"))
-    while ("receipt", "n1.e1.1") not in [call[:2] for call in store.calls[-2:]]:
+    while ("receipt", "n1.e1.1") not in [call[:2] for call in store.calls]:
         await asyncio.sleep(0.01)
     store.commit_pending()
     ended = await superseded

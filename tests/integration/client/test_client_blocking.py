@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import os
 import re
+import select
 import signal
 import socket
 import threading
@@ -185,11 +186,20 @@ def test_call_fails_when_no_endpoint_listens() -> None:
 
 
 @pytest.mark.skipif(os.name != "posix", reason="sends itself a signal")
-def test_interrupt_is_not_delayed_by_a_silent_node(silent_endpoint: str) -> None:
+def test_interrupt_is_not_delayed_by_a_silent_node() -> None:
+    def interrupt_the_call(listener: socket.socket) -> None:
+        """Waits for the call's connection first, because an earlier signal would interrupt pytest itself."""
+        poll = select.poll()
+        poll.register(listener, select.POLLIN)
+        if poll.poll(60_000):
+            os.kill(os.getpid(), signal.SIGINT)
+
     before = client_threads()
-    with Client([silent_endpoint], timeout_s=60) as client:
-        timer = threading.Timer(0.2, os.kill, (os.getpid(), signal.SIGINT))
-        timer.start()
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        Client([f"http://127.0.0.1:{silent.getsockname()[1]}"], timeout_s=60) as client,
+    ):
+        threading.Thread(target=interrupt_the_call, args=(silent,)).start()
         started = time.monotonic()
         with pytest.raises(KeyboardInterrupt):
             client.get(b"k")

@@ -3,13 +3,14 @@
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
+from unittest.mock import patch
 
 import pytest
 
 from kvstore.client import AsyncClient, Client, Event, txn
 from kvstore.errors import EventIdLow, EventNotPending, GroupExists, StreamFull, StreamNotFound
 from tests.support.servers.http_server import HttpFixture
-from tests.support.steady import PATIENCE_S
+from tests.support.steady import PATIENCE_S, eventually
 
 
 @pytest.fixture
@@ -53,8 +54,10 @@ async def test_events_are_read_in_order_from_a_position_or_time(client: AsyncCli
 async def test_follower_receives_new_events(client: AsyncClient) -> None:
     await client.publish("s", {"n": "before"})
     follower = aiter(client.follow("s"))
-    next_event = asyncio.ensure_future(anext(follower))
-    await asyncio.sleep(0.05)
+    with patch.object(client, "events", wraps=client.events) as reads:
+        next_event = asyncio.ensure_future(anext(follower))
+        await eventually(lambda: reads.call_count >= 2)  # the first read finds the end of the stream
+
     for number in range(2):
         await client.publish("s", {"n": str(number)})
     assert [(await next_event).text("n"), (await anext(follower)).text("n")] == ["0", "1"]

@@ -32,6 +32,12 @@ async def stub(etcd: EtcdFixture) -> AsyncIterator[Stub]:
         yield Stub(grpc_channel)
 
 
+async def wait_for_cancellation(etcd: EtcdFixture) -> None:
+    """Waits until the server knows that its only call is cancelled. gRPC may send that late, from another thread."""
+    (connection,) = etcd.server._http2._connections
+    await eventually(lambda: all(stream.finished for stream in connection._streams.values()))
+
+
 async def test_calls_get_responses(stub: Stub) -> None:
     put = await stub.put(b"a", b"1")
     assert (put.header.revision, put.header.raft_term) == (2, 7)
@@ -308,6 +314,7 @@ async def test_wait_for_a_leader_ends_when_the_client_disconnects(etcd: EtcdFixt
         call = getattr(stub, name)(request, timeout=3_600)
         await eventually(lambda: len(etcd.store.calls) > 2)
         call.cancel()
+        await wait_for_cancellation(etcd)
         await asyncio.sleep(0.3)
         etcd.store.calls.clear()
         await asyncio.sleep(0.6)
@@ -392,7 +399,7 @@ async def test_range_read_stops_when_the_client_disconnects(
     await eventually(lambda: bool(etcd.store.calls))
 
     call.cancel()
-    await asyncio.sleep(0.05)
+    await wait_for_cancellation(etcd)
     etcd.store.gate.set()
     await asyncio.sleep(0.05)
     assert len(etcd.store.calls) == 1
@@ -580,11 +587,12 @@ async def test_keepalive_stream_renews_leases(stub: Stub) -> None:
 @pytest.mark.parametrize("ends", ["deadline", "cancelled", "cancelled in an election"])
 async def test_cancelled_lock_waiter_leaves_the_queue(etcd: EtcdFixture, stub: Stub, ends: str) -> None:
     held = await stub.Lock(lock_pb2.LockRequest(name=b"name"))
-    waiting = stub.Lock(lock_pb2.LockRequest(name=b"name"), timeout=0.2 if ends == "deadline" else None)
+    waiting = stub.Lock(lock_pb2.LockRequest(name=b"name"), timeout=20 if ends == "deadline" else None)
     while (await stub.range(**ALL_KEYS)).count < 2:
         await asyncio.sleep(0.01)
 
     if ends == "deadline":
+        asyncio.get_running_loop().advance(21)
         with pytest.raises(grpc.aio.AioRpcError) as raised:
             await waiting
         assert raised.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
@@ -592,6 +600,7 @@ async def test_cancelled_lock_waiter_leaves_the_queue(etcd: EtcdFixture, stub: S
         if ends != "cancelled":
             etcd.store.fail = NoLeader("an election")
         waiting.cancel()
+        await wait_for_cancellation(etcd)
         await asyncio.sleep(0.2)
         etcd.store.fail = None
 
@@ -612,7 +621,7 @@ async def test_holder_keeps_the_lock_after_cancelling_a_repeated_request(etcd: E
     await eventually(lambda: bool(etcd.store.calls))
 
     again.cancel()
-    await asyncio.sleep(0.05)
+    await wait_for_cancellation(etcd)
     etcd.store.gate.set()
     await asyncio.sleep(0.1)
 

@@ -126,7 +126,7 @@ async def test_refused_connections_are_limited_and_close_automatically(
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_CONNECTIONS_MAX", 0)
     monkeypatch.setattr(limits, "HTTP_REFUSALS_MAX", 1)
-    monkeypatch.setattr(limits, "HTTP_REFUSAL_S_MAX", 0.05)
+    monkeypatch.setattr(limits, "HTTP_REFUSAL_S_MAX", 3_600.0)
 
     lingering = await node.connect()
     assert (await lingering.reply()).status == 429
@@ -139,6 +139,7 @@ async def test_refused_connections_are_limited_and_close_automatically(
     assert len(listener._rejected) <= 1
 
     # Neither client ever signals that it has read its response.
+    asyncio.get_running_loop().advance(limits.HTTP_REFUSAL_S_MAX)
     await eventually(lambda: not listener._rejected)
 
 

@@ -26,6 +26,7 @@ from tests.support.long_cases import long_after, long_except
 from tests.support.security.tokens import FakeClock, key_set, make_token, oct_key
 from tests.support.servers.accounts import ROOT_PASSWORD_RECORD, SIGNING_KEY
 from tests.support.servers.http_server import AuthHttpFixture, HttpFixture
+from tests.support.steady import eventually
 
 REQUEST_ID = b"X-Request-Id: r\r\n"
 PLAIN_REQUESTS = [
@@ -325,6 +326,7 @@ async def test_binary_cloud_event_is_accepted_in_a_plain_request(node: HttpFixtu
 
 async def test_fragmented_value_is_reassembled(node: HttpFixture) -> None:
     conn = await node.connect()
+    await eventually(lambda: plain_connection_count(node) == 1)
     await conn.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 6\r\n\r\nabc")
     async with asyncio.timeout(10):
         while plain_connection_count(node):
@@ -368,6 +370,7 @@ async def test_client_that_does_not_read_responses_is_dropped(
     assert (await node.request("PUT", "/v1/kv/a", body=value)).status == 200
 
     conn = await node.connect()
+    await eventually(lambda: plain_connection_count(node) == 1)
     await conn.send(b"GET /v1/kv/a HTTP/1.1\r\nHost: x\r\n\r\n" * 40)
     async with asyncio.timeout(10):
         while plain_connection_count(node):
@@ -378,6 +381,7 @@ async def test_a_silent_connection_is_closed(node: HttpFixture, monkeypatch: pyt
     monkeypatch.setattr(connection_module, "_SWEEP_S", 0.05)
     conn = await node.connect()
     other = await node.connect()
+    await eventually(lambda: plain_connection_count(node) == 2)
     assert (await conn.request("PUT", "/v1/kv/a", body=b"v")).status == 200
     assert node.server._connections is not None
 

@@ -22,6 +22,7 @@ from kvstore.tls.stream import TlsStream
 from tests.support.security.pki import Pki
 from tests.support.servers.memory_store import MemoryStore
 from tests.support.servers.redis_server import RedisFixture
+from tests.support.steady import eventually
 
 PATIENCE_S = 20.0
 PROTOCOLS = ("http", "redis")
@@ -242,27 +243,39 @@ def test_slow_handshakes_are_dropped_and_do_not_block_other_clients(
 ) -> None:
     pki = Pki(tmp_path)
     monkeypatch.setattr(limits, "TLS_HANDSHAKES_PENDING_MAX", 4)
-    monkeypatch.setattr(limits, "TLS_HANDSHAKE_S_MAX", 0.5)
+    monkeypatch.setattr(limits, "TLS_HANDSHAKE_S_MAX", 3_600.0)
+
+    async def start_slow_handshakes(address: tuple[str, int], count: int) -> list[Any]:
+        """Each client sends the start of a handshake record, and never completes it: slow-loris."""
+        clients = [await asyncio.open_connection(*address) for _ in range(count)]
+        for _, writer in clients:
+            if not writer.is_closing():
+                writer.write(b"\x16\x03\x01")
+        return clients
+
+    async def assert_dropped(clients: list[Any]) -> None:
+        for reader, writer in clients:
+            with suppress(ConnectionError):
+                assert await reader.read() == b""
+            writer.close()
 
     async def main() -> None:
         reloader = pki.reloader("n1")
         async with tls_server("http", reloader) as address:
-            # The start of a handshake record that is never completed: slow-loris.
-            slow = [await asyncio.open_connection(*address) for _ in range(12)]
-            for _, writer in slow:
-                writer.write(b"\x16\x03\x01")
+            crowd = await start_slow_handshakes(address, count=12)
             await wait_for_refusals(reloader, "http", "crowded", times=8)
             assert reloader.counts.pending["http"] <= 4
-
             assert await is_served("http", address, pki.context())  # evicts a slow client
+            await eventually(lambda: sum(bool(reader.at_eof() or reader.exception()) for reader, _ in crowd) >= 8)
+        await assert_dropped(crowd)
 
+        # The time limit is short only now, when no honest client has to meet it.
+        monkeypatch.setattr(limits, "TLS_HANDSHAKE_S_MAX", 0.1)
+        async with tls_server("http", reloader) as address:
+            slow = await start_slow_handshakes(address, count=3)
             await wait_for_refusals(reloader, "http", "timeout", times=3)
-            while reloader.counts.pending["http"]:
-                await asyncio.sleep(0.005)
-            for reader, writer in slow:
-                with suppress(ConnectionError):
-                    assert await reader.read() == b""
-                writer.close()
+            await eventually(lambda: not reloader.counts.pending["http"])
+            await assert_dropped(slow)
 
     run(main())
 
