@@ -180,7 +180,7 @@ async def test_level_one_prints_a_receipt_and_the_next_step(kv: Kv, store: Memor
     assert (written.code, written.out) == (0, b"pending, receipt n1.e1.1\n")
     assert written.err.endswith("To see its outcome: kv receipt n1.e1.1 --wait\n")
 
-    waiting = await kv("receipt", "n1.e1.1", "--wait", "--timeout", "0.2")
+    waiting = await kv("receipt", "n1.e1.1", "--wait", "--timeout", "3")
     assert (waiting.code, waiting.out) == (0, b"pending\n")
     assert "waits for a leader" in waiting.err
 

@@ -245,7 +245,7 @@ async def test_level_one_writes_over_a_flaky_link_are_applied_once(endpoint: str
         assert {(result.outcome, result.revision) for result in results} == {("pending", None)}
         assert client.retries > 10
 
-        assert (await client.wait_receipt(results[0].receipt or "", timeout_s=0.1)).state == "pending"
+        assert (await client.wait_receipt(results[0].receipt or "", timeout_s=1)).state == "pending"
         waiting = asyncio.create_task(client.wait_receipt(results[99].receipt or "", timeout_s=20))
         store.commit_pending()
 

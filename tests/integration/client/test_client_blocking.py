@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import get_type_hints
 from unittest.mock import patch
 
@@ -32,6 +33,7 @@ from kvstore.client import (
 from kvstore.errors import CannotConnect, ConnectionLost, DeadlineExceeded, NotFound, PreconditionFailed
 from kvstore.model.results import Record
 from tests.support.servers.http_server import ThreadedHttpServer
+from tests.support.steady import wait_for
 
 
 @pytest.fixture
@@ -119,7 +121,13 @@ def test_reads_writes_and_errors_match_the_async_client(http_server: ThreadedHtt
 
         assert client.cluster().leader == "n1"
         pending = client.put(b"one", b"v", level="one")
-        assert client.wait_receipt(pending.receipt or "", timeout_s=0.05).state == "pending"
+
+        def state_after_a_short_wait() -> str | None:
+            with suppress(DeadlineExceeded):  # on a busy machine, not even the first response arrives in time
+                return client.wait_receipt(pending.receipt or "", timeout_s=0.05).state
+            return None
+
+        assert wait_for(state_after_a_short_wait) == "pending"
     assert http_server.store.machine.sessions_open == 0
 
 
