@@ -6,6 +6,7 @@ import asyncio
 import base64
 import gc
 import json
+import signal
 import sys
 import tarfile
 from collections.abc import AsyncIterator, Iterator
@@ -53,8 +54,12 @@ def _restore_process_settings() -> Iterator[None]:
     """Restores the process-wide settings that a node changes."""
     threshold = gc.get_threshold()
     interval = sys.getswitchinterval()
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)}
     silence_logs()
     yield
+
+    for number, handler in handlers.items():  # uvloop leaves its own, which would swallow these signals
+        signal.signal(number, handler)
     gc.set_threshold(*threshold)
     sys.setswitchinterval(interval)
 
