@@ -1,7 +1,16 @@
-"""Raft consensus, built on the PySyncObj library.
+"""Raft consensus, built on the PySyncObj library. docs/internals/raft.md explains it with examples.
 
-`core.py` wraps PySyncObj so that it does no I/O, and is the only module that uses its private names. The pure functions
-in `rules.py` check and correct the messages to and from it.
+Each object owns those that are indented below it:
+
+    Node                  the store's node (`kvstore.node.node`); Raft calls it through the interface `Host`
+      RaftNode            one member's Raft; the store calls it through the interface `Engine`
+        Stepper           runs the parts below, in order
+        Elections         when to campaign, and which votes count
+        Follower          accepts the leader's entries
+        Roles             notices when this node gains or loses the leadership
+          Leadership      replicates and commits; one for each term that this node leads
+        Context           what these parts share: settings, journal, transport, and
+          Core            PySyncObj, which holds the term, the vote and the role
 
 This package may import `storage`, `transport` and the layers below them, but not `node`.
 """

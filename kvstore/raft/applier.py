@@ -36,7 +36,8 @@ class Applier:
         if last < first:
             return
 
-        began_s = now_s = self._clock.monotonic()
+        began_s = self._clock.monotonic()
+        now_s = began_s
         if self._pause_steps and began_s < self._pause_until_s:
             self._pause_steps -= 1
             return

@@ -40,5 +40,6 @@ class BusyReports:
         elif lead is not None and lead.term == report.term:
             progress = lead.progress.get(peer)
             if progress is not None and progress.last_message_s >= oldest_s:
-                progress.busy_s = progress.excused_until_s = self._context.now_s
+                progress.busy_s = self._context.now_s
+                progress.excused_until_s = self._context.now_s
                 self.accepted_total += 1

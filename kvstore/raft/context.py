@@ -220,7 +220,8 @@ class Context:
         with the reserve.
         """
         if self.journal.fits_current_segment(self.burst_bytes):
-            self.full = self.reserve_used = False
+            self.full = False
+            self.reserve_used = False
         else:
             self.full = not self.journal.has_room(self.burst_bytes)
             self.reserve_used = not self.journal.fits_with_reserve(self.burst_bytes)

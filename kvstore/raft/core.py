@@ -1,24 +1,14 @@
-"""Wraps the Raft library PySyncObj so that it does no I/O. No other module uses the library's private names.
+"""The Raft library PySyncObj, which holds a node's term, vote and role. All use of the library is in this module.
 
-`Core` is a subclass of SyncObj for which kvstore supplies the clock, randomness, log, network, state machine and
-snapshots. It exposes the library's private attributes under plain names. The library's messages never leave this
-module: a method takes typed arguments, and returns what the library has decided.
+As published, the library runs its own thread, sockets and files, and replies before anything is synced. kvstore must
+decide itself when a message may leave. So `Core`, a subclass of SyncObj, gives the library a clock, a log and a network
+that do no I/O.
 
-`Core` also overrides the methods below, whose defects cannot be corrected by filtering messages (`rules.py`). Each
-"fact" is a numbered defect of the library that a test in jepsen-like/regressions reproduces.
+A method such as `Core.vote` or `Core.replace_tail` builds the message that the library expects, delivers it, and
+returns what the library has decided. The library's messages never leave this module.
 
-    __applyLogEntries     an exception while applying was retried at every tick; applying had no bound (fact 15)
-    __onBecomeLeader      ran the library's leader in the same tick, which counts its own copy of an entry before
-                          that is synced; `Leadership` takes its place
-    __sendAppendEntries   nothing bounded the bytes in flight; batches that cannot be read back; pickle (facts 6, 13)
-    __tryLogCompaction    forked with threads, renamed without fsync, rewrote the journal in place (facts 2, 7, 12)
-    __doApplyCommand      unpickled what the log held (fact 6)
-    __loadDumpFile        unpickled too; accepted a corrupt snapshot; moved a follower backwards (facts 6, 7, 10, 11)
-    __generateRaftTimeout took its randomness from the process
-    __connectedToAnyone   allowed an election only with a connection on the library's list; a pre-vote proves more (R8)
-
-A test checks that these private names still exist, and explains what to do if a new version of the library changes
-them.
+This needs some of the library's private names, which are listed at the end. A test checks that they still exist, and
+explains what to do if a new version changes them.
 """
 
 import random
@@ -38,50 +28,9 @@ CANDIDATE: Final = 1
 LEADER: Final = 2
 ROLE_NAMES: Final = ("follower", "candidate", "leader")
 
-PRIVATE_NAMES: Final = (
-    "__raftState", "__raftCurrentTerm", "__votedForNodeId", "__raftLeader", "__raftElectionDeadline", "__raftLog",
-    "__raftCommitIndex", "__raftLastApplied", "__transferInProgress", "__needLoadDumpFile", "__otherNodes",
-    "__readonlyNodes",
-)  # fmt: skip
-PRIVATE_METHODS: Final = (
-    "__applyLogEntries", "__sendAppendEntries", "__tryLogCompaction", "__doApplyCommand", "__loadDumpFile",
-    "__generateRaftTimeout", "__onBecomeLeader", "__onMessageReceived", "__connectedToAnyone", "__setCurrentTerm",
-    "__setState",
-)  # fmt: skip
-
 
 class EngineFault(Exception):
     """A Raft invariant was violated. The node stops rather than continue in an unknown state."""
-
-
-_now_s = 0.0
-
-
-def _library_clock() -> float:
-    """The time that PySyncObj sees in place of the system clock. `Core` sets it before each call into PySyncObj."""
-    return _now_s
-
-
-syncobj.monotonicTime = _library_clock
-syncobj.PIPE_NOTIFIER_ENABLED = False
-
-
-class _Peer(Node):
-    """A PySyncObj node whose hash is the same in every process, so that sets of nodes iterate in a fixed order."""
-
-    def __init__(self, name: str) -> None:
-        super().__init__(name)
-        self._hash = int.from_bytes(name.encode(), "big") % ((1 << 61) - 1)  # the modulus of CPython's own hashes
-
-    def __hash__(self) -> int:
-        return self._hash
-
-
-class _NoPoller:
-    """A poller that does nothing. PySyncObj polls its sockets after each tick, but has no sockets here."""
-
-    def poll(self, _timeout: float) -> None:
-        """Return at once, because there are no sockets to poll."""
 
 
 class _Sent(NamedTuple):
@@ -89,102 +38,6 @@ class _Sent(NamedTuple):
 
     peer: str
     message: dict[str, Any]
-
-
-class _Outbox(Transport):
-    """A PySyncObj transport that collects outgoing messages instead of sending them."""
-
-    ready = True
-
-    def __init__(self) -> None:
-        super().__init__(None, None, [])
-        self._sent: list[_Sent] = []
-
-    def send(self, node: Node, message: dict[str, Any]) -> bool:
-        self._sent.append(_Sent(node.id, message))
-        return True
-
-    def take(self, expected_type: str | None) -> list[_Sent]:
-        """Remove and return the collected messages. Raises EngineFault if one is not of the expected type."""
-        sent = self._sent
-        self._sent = []
-        for _, message in sent:
-            if message["type"] != expected_type:
-                raise EngineFault(f"unexpected message from PySyncObj: {message['type']}")
-        return sent
-
-    def tryGetReady(self) -> None:  # noqa: N802 - the library's name
-        """Do nothing: this transport is always ready."""
-
-    def destroy(self) -> None:
-        """Do nothing: this transport has no sockets to close."""
-
-    def addNode(self, node: Node) -> None:  # noqa: N802 - the library's name
-        """No-op: the owner of the Core manages connections."""
-
-    def dropNode(self, node: Node) -> None:  # noqa: N802 - the library's name
-        """No-op: the owner of the Core manages connections."""
-
-
-class LogStore(Protocol):
-    """The storage for PySyncObj's log, term and vote. `kvstore.storage.journal.Journal` implements it."""
-
-    entries: list[LogEntry]
-
-    @property
-    def term(self) -> int:
-        """Current term."""
-
-    @property
-    def voted_for(self) -> str | None:
-        """The candidate that this node voted for in the current term, or None."""
-
-    @property
-    def commit_index(self) -> int:
-        """Highest index known to be committed."""
-
-    def append(self, command: bytes, index: int, term: int) -> None:
-        """Append an entry to the log."""
-
-    def truncate(self, index: int) -> None:
-        """Drop entries from `index` on."""
-
-    def set_term(self, term: int, voted_for: str | None) -> None:
-        """Record the current term and this node's vote in it."""
-
-    def set_commit(self, index: int) -> None:
-        """Record the commit index; it becomes durable with a later sync."""
-
-
-class _LibraryLog:
-    """Adapts a `LogStore` to the journal interface that PySyncObj expects."""
-
-    def __init__(self, store: LogStore) -> None:
-        self._store = store
-
-    def add(self, command: bytes, idx: int, term: int) -> None:
-        self._store.append(command, idx, term)
-
-    def __getitem__(self, item: Any) -> Any:
-        return self._store.entries[item]
-
-    def __len__(self) -> int:
-        return len(self._store.entries)
-
-    def deleteEntriesFrom(self, offset: int) -> None:  # noqa: N802 - the library's name
-        self._store.truncate(self._store.entries[0].index + offset)
-
-    def setCurrentTerm(self, term: int, voted_for: str | None) -> None:  # noqa: N802 - the library's name
-        self._store.set_term(term, voted_for)
-
-    def setRaftCommitIndex(self, index: int) -> None:  # noqa: N802 - the library's name
-        self._store.set_commit(index)
-
-    def onOneSecondTimer(self) -> None:  # noqa: N802 - the library's name
-        """Do nothing: `RaftNode` decides when the journal is written, so no periodic flush is needed."""
-
-    def _destroy(self) -> None:
-        """Do nothing: the code that opened the journal also closes it."""
 
 
 def _library_attribute(name: str) -> Any:
@@ -233,7 +86,7 @@ class Core(SyncObj):
         self,
         *,
         name: str,
-        store: LogStore,
+        store: "LogStore",
         rng: random.Random,
         heartbeat_s: float,
         election_s_min: float,
@@ -268,51 +121,6 @@ class Core(SyncObj):
         self.commit_index = commit_index
         self.applied_index = applied_index
         self._SyncObj__needLoadDumpFile = False
-
-    # -- replaced handlers (see the head of this file)
-
-    def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
-        return self._rng.uniform(*self._election_s)
-
-    def _SyncObj__connectedToAnyone(self) -> bool:  # noqa: N802
-        return True
-
-    def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
-        return False
-
-    def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
-        self._elected = True
-
-    def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
-        pass
-
-    def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
-        pass
-
-    def _SyncObj__doApplyCommand(self, command: bytes) -> None:  # noqa: N802
-        raise AssertionError("PySyncObj must not apply commands by itself")
-
-    def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: N802, N803
-        raise AssertionError("PySyncObj must not load snapshots by itself")
-
-    def _checkCommandsToApply(self) -> None:  # noqa: N802
-        pass  # proposals do not go through the library's queue
-
-    # -- calls into the library
-
-    def _call_library(self, call: Callable[..., None], *arguments: Any, may_send: str | None) -> list[_Sent]:
-        """Call PySyncObj, and return the messages that it has sent, which must be of the type `may_send`."""
-        global _now_s
-        _now_s = self.now_s
-        call(*arguments)
-
-        if self._elected:
-            self._elected = False
-            super()._SyncObj__onBecomeLeader()
-        return self._outbox.take(may_send)
-
-    def _deliver(self, peer: str, message: dict[str, Any], *, may_send: str | None = None) -> list[_Sent]:
-        return self._call_library(self._SyncObj__onMessageReceived, self._peers[peer], message, may_send=may_send)
 
     # -- elections
 
@@ -447,3 +255,202 @@ class Core(SyncObj):
         """Expire the election timeout, so that `campaign_if_due` starts an election."""
         self._SyncObj__raftElectionDeadline = self.now_s - 1.0  # any time in the past
         self._SyncObj__transferInProgress = False
+
+    # -- calls into the library
+
+    def _deliver(self, peer: str, message: dict[str, Any], *, may_send: str | None = None) -> list[_Sent]:
+        return self._call_library(self._SyncObj__onMessageReceived, self._peers[peer], message, may_send=may_send)
+
+    def _call_library(self, call: Callable[..., None], *arguments: Any, may_send: str | None) -> list[_Sent]:
+        """Call PySyncObj, and return the messages that it has sent, which must be of the type `may_send`."""
+        global _now_s
+        _now_s = self.now_s
+        call(*arguments)
+
+        if self._elected:
+            self._elected = False
+            super()._SyncObj__onBecomeLeader()
+        return self._outbox.take(may_send)
+
+    # -- replaced methods of the library
+    #
+    # Checking messages (`rules`) cannot correct these defects. A "fact" is reproduced in jepsen-like/regressions.
+    #
+    # __applyLogEntries     an exception while applying was retried at every tick; applying had no bound (fact 15)
+    # __onBecomeLeader      ran the library's leader in the same tick, which counts its own copy of an entry before
+    #                       that is synced; `Leadership` takes its place
+    # __sendAppendEntries   nothing bounded the bytes in flight; batches that cannot be read back; pickle (facts 6, 13)
+    # __tryLogCompaction    forked with threads, renamed without fsync, rewrote the journal in place (facts 2, 7, 12)
+    # __doApplyCommand      unpickled what the log held (fact 6)
+    # __loadDumpFile        unpickled too; accepted a corrupt snapshot; moved a follower backwards (facts 6, 7, 10, 11)
+    # __generateRaftTimeout took its randomness from the process
+    # __connectedToAnyone   allowed an election only with a connection on its own list; a pre-vote proves more (R8)
+
+    def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
+        return self._rng.uniform(*self._election_s)
+
+    def _SyncObj__connectedToAnyone(self) -> bool:  # noqa: N802
+        return True
+
+    def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
+        return False
+
+    def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
+        self._elected = True
+
+    def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
+        pass
+
+    def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
+        pass
+
+    def _SyncObj__doApplyCommand(self, command: bytes) -> None:  # noqa: N802
+        raise AssertionError("PySyncObj must not apply commands by itself")
+
+    def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: N802, N803
+        raise AssertionError("PySyncObj must not load snapshots by itself")
+
+    def _checkCommandsToApply(self) -> None:  # noqa: N802
+        pass  # proposals do not go through the library's queue
+
+
+# -- what the library gets in place of its clock, network and journal
+
+_now_s = 0.0
+
+
+def _library_clock() -> float:
+    """The time that PySyncObj sees in place of the system clock. `Core` sets it before each call into PySyncObj."""
+    return _now_s
+
+
+syncobj.monotonicTime = _library_clock
+syncobj.PIPE_NOTIFIER_ENABLED = False
+
+
+class _Peer(Node):
+    """A PySyncObj node whose hash is the same in every process, so that sets of nodes iterate in a fixed order."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self._hash = int.from_bytes(name.encode(), "big") % ((1 << 61) - 1)  # the modulus of CPython's own hashes
+
+    def __hash__(self) -> int:
+        return self._hash
+
+
+class _NoPoller:
+    """A poller that does nothing. PySyncObj polls its sockets after each tick, but has no sockets here."""
+
+    def poll(self, _timeout: float) -> None:
+        """Return at once, because there are no sockets to poll."""
+
+
+class _Outbox(Transport):
+    """A PySyncObj transport that collects outgoing messages instead of sending them."""
+
+    ready = True
+
+    def __init__(self) -> None:
+        super().__init__(None, None, [])
+        self._sent: list[_Sent] = []
+
+    def send(self, node: Node, message: dict[str, Any]) -> bool:
+        self._sent.append(_Sent(node.id, message))
+        return True
+
+    def take(self, expected_type: str | None) -> list[_Sent]:
+        """Remove and return the collected messages. Raises EngineFault if one is not of the expected type."""
+        sent = self._sent
+        self._sent = []
+        for _, message in sent:
+            if message["type"] != expected_type:
+                raise EngineFault(f"unexpected message from PySyncObj: {message['type']}")
+        return sent
+
+    def tryGetReady(self) -> None:  # noqa: N802 - the library's name
+        """Do nothing: this transport is always ready."""
+
+    def destroy(self) -> None:
+        """Do nothing: this transport has no sockets to close."""
+
+    def addNode(self, node: Node) -> None:  # noqa: N802 - the library's name
+        """No-op: the owner of the Core manages connections."""
+
+    def dropNode(self, node: Node) -> None:  # noqa: N802 - the library's name
+        """No-op: the owner of the Core manages connections."""
+
+
+class LogStore(Protocol):
+    """The storage for PySyncObj's log, term and vote. `kvstore.storage.journal.Journal` implements it."""
+
+    entries: list[LogEntry]
+
+    @property
+    def term(self) -> int:
+        """Current term."""
+
+    @property
+    def voted_for(self) -> str | None:
+        """The candidate that this node voted for in the current term, or None."""
+
+    @property
+    def commit_index(self) -> int:
+        """Highest index known to be committed."""
+
+    def append(self, command: bytes, index: int, term: int) -> None:
+        """Append an entry to the log."""
+
+    def truncate(self, index: int) -> None:
+        """Drop entries from `index` on."""
+
+    def set_term(self, term: int, voted_for: str | None) -> None:
+        """Record the current term and this node's vote in it."""
+
+    def set_commit(self, index: int) -> None:
+        """Record the commit index; it becomes durable with a later sync."""
+
+
+class _LibraryLog:
+    """Adapts a `LogStore` to the journal interface that PySyncObj expects."""
+
+    def __init__(self, store: LogStore) -> None:
+        self._store = store
+
+    def add(self, command: bytes, idx: int, term: int) -> None:
+        self._store.append(command, idx, term)
+
+    def __getitem__(self, item: Any) -> Any:
+        return self._store.entries[item]
+
+    def __len__(self) -> int:
+        return len(self._store.entries)
+
+    def deleteEntriesFrom(self, offset: int) -> None:  # noqa: N802 - the library's name
+        self._store.truncate(self._store.entries[0].index + offset)
+
+    def setCurrentTerm(self, term: int, voted_for: str | None) -> None:  # noqa: N802 - the library's name
+        self._store.set_term(term, voted_for)
+
+    def setRaftCommitIndex(self, index: int) -> None:  # noqa: N802 - the library's name
+        self._store.set_commit(index)
+
+    def onOneSecondTimer(self) -> None:  # noqa: N802 - the library's name
+        """Do nothing: `RaftNode` decides when the journal is written, so no periodic flush is needed."""
+
+    def _destroy(self) -> None:
+        """Do nothing: the code that opened the journal also closes it."""
+
+
+# -- the private names that this module uses
+
+PRIVATE_NAMES: Final = (
+    "__raftState", "__raftCurrentTerm", "__votedForNodeId", "__raftLeader", "__raftElectionDeadline", "__raftLog",
+    "__raftCommitIndex", "__raftLastApplied", "__transferInProgress", "__needLoadDumpFile", "__otherNodes",
+    "__readonlyNodes",
+)  # fmt: skip
+PRIVATE_METHODS: Final = (
+    "__applyLogEntries", "__sendAppendEntries", "__tryLogCompaction", "__doApplyCommand", "__loadDumpFile",
+    "__generateRaftTimeout", "__onBecomeLeader", "__onMessageReceived", "__connectedToAnyone", "__setCurrentTerm",
+    "__setState",
+)  # fmt: skip

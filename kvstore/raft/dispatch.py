@@ -2,7 +2,8 @@
 
 from kvstore.raft import assertions
 from kvstore.raft.context import Context
-from kvstore.raft.elections import Elections, FirstElection
+from kvstore.raft.elections import Elections
+from kvstore.raft.first_election import FirstElection
 from kvstore.raft.follower import Follower
 from kvstore.raft.leader import Leadership
 from kvstore.transport import messages as wire

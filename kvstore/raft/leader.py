@@ -1,7 +1,13 @@
-"""The leader: replicates the log, commits entries, confirms reads, and checks that it still has a majority.
+"""The leader: gets each entry onto the disks of a majority, although any follower may be slow, behind or absent.
 
-One `Leadership` object exists for each term that this node leads. It sends entries and snapshots within flow-control
-limits, handles the replies, and reports when a write at consistency level ALL has reached every voter.
+The main path is the first three methods of `Leadership`, which the Raft step (`step`) drives:
+
+1. `replicate` sends each follower the entries that it lacks, without waiting for earlier replies.
+2. `on_append_reply` records how much of the log that follower has on disk, or goes back if it has rejected the entries.
+3. `commit` raises the commit index to what a majority has.
+
+The sections after them can be read separately: the details of sending, reads, level ALL, checking that the leader still
+has a majority, and what it does for followers that lag or have a full disk. R13 and the like are listed in `rules`.
 """
 
 from collections.abc import Iterable
@@ -47,7 +53,8 @@ _logger = structlog.get_logger()
 # While entries follow each other within this time, a new commit index waits that long to travel with the next one.
 # Otherwise it is sent at once, as it is to a follower that waits for a read index or a forwarded write.
 COMMIT_DELAY_S_MAX = 0.01
-_NEVER = float("inf")  # as a deadline; `-_NEVER` is a time before any other
+_NEVER = float("inf")
+_LONG_AGO = float("-inf")
 _MAJORITY_AGE_S_MAX = 1e6  # an older confirmation, or none at all, is sent as unknown
 
 _get_match_index = attrgetter("match")
@@ -79,12 +86,13 @@ class Leadership:
 
         self.heartbeat_at = context.now_s + context.settings.heartbeat_s
         self.is_heartbeat_due = True  # every follower gets an append in the next step
-        self._majority_until_s = -_NEVER  # a lower bound of when check-quorum fails
+        self._majority_until_s = _LONG_AGO  # a lower bound of when check-quorum fails
 
         self.reads = ReadRounds(context)
-        self._round_to_all_at = -_NEVER  # from then on, the next round goes to all voters
+        self._round_to_all_at = _LONG_AGO  # from then on, the next round goes to all voters
         self._repeat_round_at = _NEVER  # set while a round is in flight that has not gone to all voters
 
+        # Under load, this holds entries back from the followers that a majority does not need, and batches them.
         self.thrifty = ThriftyReplication(context)
         self._seq = 0  # the number of the last append or snapshot chunk to any follower; the next has `_seq + 1`
         self.level_all_waiters: list[tuple[int, DoneCallback]] = []
@@ -92,317 +100,16 @@ class Leadership:
         # `replicate` decides from these when to send a new commit index.
         self._sent_commit = 0
         self._last_index = context.journal.last_index
-        self._appended_s = -_NEVER
+        self._appended_s = _LONG_AGO
         self._append_gap_s = _NEVER  # the time between the last two steps that appended entries
         self.send_commit_at = _NEVER  # deadline for sending the commit index without entries
 
         self._majority_age_us = UNKNOWN_MAJORITY_AGE_US  # sent in appends; see `kvstore.raft.staleness`
         self._frees_room = False  # the disks are full, so followers may use their reserve (`Append.reserve`)
-        self._keepalive_received_s = -_NEVER
+        self._keepalive_received_s = _LONG_AGO
         self.cannot_commit = False  # set if this leader steps down because it cannot commit (R16)
 
-    def end(self) -> None:
-        """End this term's leadership: abort snapshot transfers, and fail all waiting reads and level ALL writes."""
-        for progress in self.progress.values():
-            progress.drop_snapshot()
-        for read_done in self.reads.abort():
-            read_done(0, NoLeader("the node that was to confirm the read is no longer the leader", read=True))
-        waiting = self.level_all_waiters
-        self.level_all_waiters = []
-        for _, all_done in waiting:
-            all_done(NoLeader("the leader changed"))
-
-    @property
-    def next_deadline_s(self) -> float:
-        """The monotonic time at which this leader next has to send something, such as a heartbeat."""
-        return min(self.heartbeat_at, self.send_commit_at, self.thrifty.batch_at, self._repeat_round_at)
-
-    @property
-    def is_current(self) -> bool:
-        """Whether this node still leads this term. A message may have deposed it earlier in the same step."""
-        core = self._context.core
-        return core.role == LEADER and core.term == self.term
-
-    def check_heartbeat_deadline(self) -> None:
-        """If the heartbeat interval has passed, make a heartbeat due and schedule the next one."""
-        context = self._context
-        if context.now_s > self.heartbeat_at:
-            self.is_heartbeat_due = True
-            self.heartbeat_at = context.now_s + context.settings.heartbeat_s
-
-    def allows_lean_step(self, inbox: list[tuple[str, Message]]) -> bool:
-        """Whether this leader can handle `inbox` on the fast path (a "lean step", see `kvstore.raft.step`)."""
-        now_s = self._context.now_s
-        if self.is_heartbeat_due or now_s > self.heartbeat_at:
-            return False
-        if now_s >= self._majority_until_s:
-            return False  # only a full step checks the quorum
-        if self.level_all_waiters:
-            return False
-
-        for _, progress in self._followers:
-            if not progress.room or progress.snapshot is not None:
-                return False
-
-        # The fast path handles only successful appends and read replies, from members in this term.
-        for peer, message in inbox:
-            if type(message) is AppendReply:
-                if not message.success or not message.room:
-                    return False
-            elif type(message) is not ReadRoundReply:
-                return False
-            if message.term != self.term or peer not in self.progress:
-                return False
-        return True
-
-    def members_changed(self) -> None:
-        """Handle a membership change: start replicating to new members, and stop replicating to removed ones."""
-        for removed in self.progress.keys() - set(self._context.others):
-            self.progress.pop(removed).drop_snapshot()
-        self._track_members(self._context.journal.last_index + 1)
-        self.is_heartbeat_due = True
-
-    def _track_members(self, next_index: int) -> None:
-        context = self._context
-        for name in context.others:
-            if name not in self.progress:
-                self.progress[name] = Progress(next_index, context.now_s)
-
-        self._followers = list(self.progress.items())
-        self.peers = [name for name in context.voters if name != context.name]
-        self._voters = [self.progress[name] for name in self.peers]
-        self._is_voter = context.name in context.voters
-        self._voters_total = len(context.voters)
-
-    # -- connections
-
-    def connected(self, peer: str) -> None:
-        """Restart replication to `peer` after it has reconnected, because earlier requests will never be answered.
-
-        The leader also forgets how much of the log the follower has. The follower's disk may have been restored from an
-        older copy, in which case entries that it had acknowledged must be sent again. For the same reason, replies to
-        earlier messages are dropped from now on: they travel on the follower's connection, and may still arrive.
-        """
-        context = self._context
-        if (progress := self.progress.get(peer)) is not None:
-            progress.drop_snapshot()
-            progress.reconnected(context.journal.last_index, self._seq + 1)
-            # After a reset, the follower's next reply is still a round trip away, so its silence is excused. That needs
-            # a recent message from it: handshakes alone must keep no leader in office (R10).
-            if context.now_s - progress.last_message_s <= context.settings.election_s_min:
-                progress.excused_until_s = context.now_s
-        self.is_heartbeat_due = True
-
-    def disconnected(self, peer: str) -> None:
-        """Abort any snapshot transfer to `peer`, whose connection has closed.
-
-        This closes the snapshot file, so that its disk space can be freed once a newer snapshot replaces it.
-        """
-        if peer in self.progress:
-            self.progress[peer].drop_snapshot()
-
-    def seconds_since_reply(self, peer: str) -> float:
-        """Seconds since `peer` last replied to an append or a snapshot chunk."""
-        return self._context.now_s - self.progress[peer].last_reply_s
-
-    def is_prompt(self, peer: str) -> bool:
-        """Whether the disk and the link of `peer` keep up. Behind a congested link it answers only old appends."""
-        context = self._context
-        progress = self.progress[peer]
-        return progress.syncs_promptly and context.now_s - progress.confirmed_s <= context.settings.election_s_min
-
-    def silence_s(self, peer: str) -> float:
-        """Seconds since the last reply or keepalive from `peer`, not counting time in which either node was busy."""
-        return self._context.now_s - self.progress[peer].silent_since_s
-
-    def busy_followers(self) -> dict[str, float]:
-        """For each follower that has lately reported being busy, and sent nothing since: its last message's age."""
-        now_s = self._context.now_s
-        since_s = now_s - self._context.settings.election_s_min
-        return {
-            peer: now_s - progress.last_message_s
-            for peer, progress in self._followers
-            if progress.busy_s > max(since_s, progress.last_message_s)
-        }
-
-    def has_replied(self, peer: str) -> bool:
-        """Whether the member `peer` has replied to an append that was sent since it last joined the cluster."""
-        progress = self.progress.get(peer)
-        return progress is not None and progress.confirmed_s > -_NEVER
-
-    def has_late_replies(self, late_s: float) -> bool:
-        """Whether a majority has answered no message of the last `late_s`, although the load is light.
-
-        It is not light if much is uncommitted, if keepalives show bulk data (R15), or if a voter is busy (R17).
-        """
-        context = self._context
-        since_s = context.now_s - late_s
-        confirmed_s = self._majority_contact_time_s(map(_get_confirmed_s, self._voters))
-        # A recent confirmation means that replies are not late. A recent keepalive or busy report explains them.
-        if max(confirmed_s, self._keepalive_received_s, *(progress.busy_s for progress in self._voters)) >= since_s:
-            return False
-        return context.journal.bytes_since(context.core.commit_index) <= LIGHT_LOAD_BYTES_MAX
-
-    def confirmed_s(self) -> float:
-        """A lower bound on the monotonic time at which a majority last confirmed this node as leader.
-
-        Returns minus infinity if no majority has confirmed it yet, or if no entry of this term is committed yet. Until
-        such an entry is committed, the commit index may not cover all writes that earlier leaders acknowledged.
-        """
-        if not self._has_committed_in_term():
-            return float("-inf")
-        return self._majority_contact_time_s(map(_get_confirmed_s, self._voters))
-
-    def _majority_contact_time_s(self, others_s: Iterable[float]) -> float:
-        """The latest time at which a majority was in contact with this leader.
-
-        `others_s` has the last contact time of each other voter. This node counts as in contact now.
-        """
-        times_s = [self._context.now_s, *others_s] if self._is_voter else [*others_s]
-        return rules.majority_confirmation_time(times_s, self._voters_total)
-
-    def has_majority(self) -> bool:
-        """Whether a majority has been in contact with this leader within an election timeout (check-quorum, R10).
-
-        Call this before `check_heartbeat_deadline`, which hides how late the heartbeat is.
-        """
-        context = self._context
-        late_s = context.now_s - self.heartbeat_at
-        if late_s > context.settings.heartbeat_s:
-            # This node itself has stalled, so its followers had nothing to reply to. Counting that time against them
-            # would depose a leader after each long turn (R14).
-            for _, progress in self._followers:
-                progress.excused_until_s = min(progress.silent_since_s + late_s, context.now_s)
-
-        self._majority_until_s = (
-            self._majority_contact_time_s(map(_get_silent_since_s, self._voters)) + context.settings.election_s_min
-        )
-        return self._context.now_s < self._majority_until_s
-
-    @property
-    def storage_full(self) -> bool:
-        """Whether fewer than a majority of the voters have room for more entries."""
-        # Each true value counts one voter: first the others, then this node.
-        able_voters: int = sum(map(_get_has_room, self._voters)) + (self._is_voter and not self._context.full)
-        return 2 * able_voters <= self._voters_total
-
-    @property
-    def reserve_used(self) -> bool:
-        """Whether the disk reserve is used up on so many voters that no majority can store even a delete."""
-        able_voters: int = sum(map(_get_has_reserve, self._voters)) + (
-            self._is_voter and not self._context.reserve_used
-        )
-        return 2 * able_voters <= self._voters_total
-
-    def _majority_can_store_deletes(self) -> bool:
-        """Whether deletes can commit without the voters that are silent, far behind, or out of reserve."""
-        able_voters = int(self._is_voter)
-        for peer in self.peers:
-            progress = self.progress[peer]
-            is_live = self.silence_s(peer) <= self._context.settings.election_s_min
-            able_voters += is_live and progress.reserve and not self._is_far_behind(progress)
-        return 2 * able_voters > self._voters_total
-
-    def _is_far_behind(self, progress: Progress) -> bool:
-        """Whether the follower lacks more committed entries than one message carries."""
-        return self._committed_bytes_after(progress.presumed_match) > limits.APPEND_BYTES_MAX
-
-    def _committed_bytes_after(self, index: int) -> int:
-        journal = self._context.journal
-        return journal.bytes_since(index) - journal.bytes_since(self._context.core.commit_index)
-
-    def is_own_disk_behind(self) -> bool:
-        """Whether so many entries were committed without this node's disk that no more may be appended."""
-        return self._context.is_sync_backlog(self._context.journal.durable_index, self._context.core.commit_index)
-
-    def count_voters_holding(self, index: int) -> int:
-        """The number of voters that are known to have the log entry `index` on disk."""
-        count = int(self._context.journal.durable_index >= index)
-        for progress in self._voters:
-            if progress.match >= index:
-                count += 1
-        return count
-
-    # -- followers that catch up
-
-    def oldest_index_followers_need(self, live_bytes_max: int, absent_bytes_max: int) -> int | None:
-        """The index after which the log must be kept for followers to catch up, or None if none needs it.
-
-        Followers that need more log than their bound are ignored. One that is receiving a snapshot counts as live even
-        while it is silent.
-        """
-        context = self._context
-        journal = self._context.journal
-        needed_indices = []
-        for peer, progress in self._followers:
-            silence_s = self.silence_s(peer)
-            if silence_s > FOLLOWER_ABSENCE_S_MAX or not progress.room:
-                continue  # waiting for it would fill this node's disk
-
-            if progress.snapshot is None:
-                index = progress.presumed_match
-                is_live = context.transport.peer(peer) is not None and silence_s <= context.settings.election_s_min
-            else:
-                index = progress.snapshot.info.index
-                is_live = True
-            bytes_max = live_bytes_max if is_live else absent_bytes_max
-            if index >= journal.log.first_index and journal.bytes_since(index) <= bytes_max:
-                needed_indices.append(index)
-        return min(needed_indices, default=None)
-
-    def has_full_follower_behind(self, index: int) -> bool:
-        """Whether a connected follower lacks the entry `index`, and has no room for it."""
-        return any(
-            not progress.room and progress.match < index and self._context.transport.peer(peer) is not None
-            for peer, progress in self._followers
-        )
-
-    def backlogs(self) -> dict[str, Backlog]:
-        """The backlog of each connected follower that receives a snapshot or lags by more than `log_keep_bytes`."""
-        context = self._context
-        backlogs = {}
-        for peer, progress in self._followers:
-            if (transfer := progress.snapshot) is not None:
-                log_bytes = context.journal.bytes_since(transfer.info.index)
-                backlogs[peer] = Backlog(
-                    transfer.info.size, transfer.acknowledged, log_bytes, progress.snapshots_installed
-                )
-            elif progress.match and context.transport.peer(peer) is not None and not self._is_caught_up(progress):
-                log_bytes = context.journal.bytes_since(progress.match)
-                backlogs[peer] = Backlog(0, 0, log_bytes, progress.snapshots_installed)  # no snapshot to send
-        return backlogs
-
-    def _is_caught_up(self, progress: Progress) -> bool:
-        context = self._context
-        journal = self._context.journal
-        committed_bytes = self._committed_bytes_after(progress.match)
-        return progress.match >= journal.log.first_index and committed_bytes <= context.settings.log_keep_bytes
-
-    # -- committing
-
-    def commit(self) -> None:
-        """Commit up to the highest entry of this term that is durable on a majority of the voters (R13)."""
-        core = self._context.core
-        journal = self._context.journal
-        others = map(_get_match_index, self._voters)
-        # The leader sends entries before it has synced them, so only the durable part of its own log counts. If it has
-        # removed itself from the voters, nothing does: the next leader's majority need not include it.
-        durable_indices = [journal.durable_index, *others] if self._is_voter else [*others]
-        index = rules.new_commit_index(journal.entries, core.commit_index, self.term, durable_indices)
-        if index > core.commit_index:
-            core.commit_index = index
-            journal.set_commit(index)
-            self.thrifty.on_commit(index, self._voters)
-
-    def sync_could_commit(self) -> bool:
-        """Whether syncing this node's log could advance the commit index."""
-        commit = self._context.core.commit_index
-        for progress in self._voters:
-            if progress.match > commit:
-                return True
-        return not self._voters  # the only voter commits by its own sync
-
-    # -- sending
+    # -- the main path
 
     def replicate(self) -> None:
         """Send each follower the entries that it lacks, the commit index or a heartbeat, whichever is due."""
@@ -438,6 +145,58 @@ class Leadership:
 
         self._send_to_followers(is_commit_due)
 
+    def on_append_reply(self, peer: str, message: AppendReply) -> None:
+        """Handle a follower's reply to an append. The caller has checked that it belongs to this term (R4)."""
+        log = self._context.journal.log
+        progress = self.progress.get(peer)
+        if progress is None or message.seq < progress.first_connection_seq:
+            # It is from a removed member, or from an earlier process whose entries may have been lost with its disk.
+            self._context.count_dropped_message()
+            return
+        if message.index > log.last_index:
+            self._context.count_dropped_message()  # it would count for entries that are yet to be appended
+            return
+
+        # This advances the follower's match index, which is all that the usual reply needs.
+        progress.on_reply(message, self._context.now_s)
+
+        if message.success:
+            if not message.room:
+                # The follower accepted nothing: resend the pipelined entries once it has room.
+                progress.restart(progress.match + 1, self._seq + 1)
+                if progress.snapshot is not None:
+                    progress.snapshot.resend_if_lost(message.seq)
+            elif progress.snapshot is not None and message.index >= log.first_index:
+                progress.drop_snapshot()  # the log suffices after all
+            elif progress.snapshots_installed and self._is_caught_up(progress):
+                progress.snapshots_installed = 0  # it counts only the snapshots of one attempt to catch up
+        elif progress.snapshot is not None:
+            # A follower rejects heartbeats until it has the snapshot. Such a reply can reveal a lost chunk.
+            progress.snapshot.resend_if_lost(message.seq)
+        elif progress.is_current_rejection(message.seq):
+            # Every pipelined append after a rejected one is rejected too. Acting on each would resend the entries
+            # that many times.
+            if message.index < progress.previous_match:
+                self._report_lost_entries(peer, progress, message.index)
+            next_index = rules.next_after_reject(log, progress.match, message.index, message.hint_term)
+            progress.restart(next_index, self._seq + 1)
+
+    def commit(self) -> None:
+        """Commit up to the highest entry of this term that is durable on a majority of the voters (R13)."""
+        core = self._context.core
+        journal = self._context.journal
+        others = map(_get_match_index, self._voters)
+        # The leader sends entries before it has synced them, so only the durable part of its own log counts. If it has
+        # removed itself from the voters, nothing does: the next leader's majority need not include it.
+        durable_indices = [journal.durable_index, *others] if self._is_voter else [*others]
+        index = rules.new_commit_index(journal.entries, core.commit_index, self.term, durable_indices)
+        if index > core.commit_index:
+            core.commit_index = index
+            journal.set_commit(index)
+            self.thrifty.on_commit(index, self._voters)
+
+    # -- sending entries and heartbeats
+
     def _send_to_followers(self, is_commit_due: bool) -> None:
         context = self._context
         is_first_append = True
@@ -462,21 +221,6 @@ class Leadership:
         if followers_sent_entries and followers_sent_entries == len(self._followers):
             self._postpone_heartbeat()
 
-    def _update_append_fields(self) -> None:
-        """Compute the fields that all appends of this step share."""
-        age_s = self._context.now_s - self.confirmed_s()
-        if age_s < _MAJORITY_AGE_S_MAX:
-            self._majority_age_us = int(age_s * 1e6) + 1  # rounded up, so that no follower understates its staleness
-        else:
-            self._majority_age_us = UNKNOWN_MAJORITY_AGE_US
-        self._frees_room = self.storage_full
-
-    def _postpone_heartbeat(self) -> None:
-        """Let the entries that every follower was just sent count as a heartbeat."""
-        if self.reads.in_flight or self.level_all_waiters:
-            return  # only a heartbeat repeats their requests, so steady writes would keep a lost one waiting
-        self.heartbeat_at = self._context.now_s + self._context.settings.heartbeat_s
-
     def _replicate_to(self, peer: str, progress: Progress, heartbeat: bool) -> bool:
         """Send `peer` entries, snapshot chunks or a heartbeat. Returns whether entries were sent."""
         sent = False
@@ -489,19 +233,101 @@ class Leadership:
         else:
             sent = self._send_entries(peer, progress, heartbeat)
         if heartbeat and not sent:
-            self._send_append(peer, progress, [], 0)  # a heartbeat: no entries, no bytes
+            self._send_append(peer, progress, [], size=0)  # a heartbeat is an append without entries
         return sent
 
-    def _snapshot_may_make_room(self, progress: Progress) -> bool:
-        """Whether to offer the snapshot to a follower whose disk is full.
+    def _send_entries(self, peer: str, progress: Progress, heartbeat: bool) -> bool:
+        """Send as many appends with entries as flow control allows. Returns whether any was sent."""
+        log = self._context.journal.log
+        if not progress.room:  # the follower's disk is full, so entries would go into its reserve
+            if not self.storage_full:
+                return False  # a majority can do without it, and its reserve is for deletes
+            if self._is_far_behind(progress) and self._majority_can_store_deletes():
+                return False  # old entries would use up its reserve before it reaches the deletes
+            if not heartbeat:
+                return False  # retrying before the next heartbeat would repeat the same refusal endlessly
 
-        It has no room for the entries up to the deletes that would free its disk. A snapshot replaces its whole log.
-        """
-        if self._context.now_s < progress.snapshot_retry_at_s:
-            return False  # the last offer failed; a full majority may still need it to store deletes in its reserve
-        snapshots = self._context.snapshots
-        newest = snapshots.latest()
-        return newest is not None and newest.index >= progress.next and not snapshots.is_damaged
+        sent = False
+        while progress.next <= log.last_index and self._may_send(progress):
+            size = 0
+            entries: list[tuple[int, bytes]] = []
+            for entry in log.read(progress.next, limits.APPEND_ENTRIES_MAX):
+                if entries and size + len(entry.command) > limits.APPEND_BYTES_MAX:
+                    break
+                entries.append((entry.term, entry.command))
+                size += len(entry.command)
+
+            self._send_append(peer, progress, entries, size)
+            self._sent_commit = self._context.core.commit_index
+            self.send_commit_at = _NEVER
+            sent = True
+            if not progress.room:
+                break  # its reserve may hold no more than one message
+            if progress.next < log.tail[0].index:
+                break  # entries from disk take longer to read, so each step sends only one message of them
+        return sent
+
+    def _may_send(self, progress: Progress) -> bool:
+        """Whether flow control allows more entries."""
+        if not progress.may_send():
+            return False
+        if not progress.match:
+            return True  # it is not known yet how much of its log is durable
+        # A follower with a slow disk replies before it has synced, so the window alone would not bound its memory.
+        return not self._context.is_sync_backlog(progress.match, progress.next - 1)
+
+    def _send_append(self, peer: str, progress: Progress, entries: list[tuple[int, bytes]], size: int) -> None:
+        context = self._context
+        log = context.journal.log
+        prev_index = max(progress.next - 1, log.first_index)  # a follower that needs a snapshot gets heartbeats too
+        prev_term = log.term_at(prev_index)
+        assert prev_term is not None
+
+        self._seq += 1
+        progress.on_sent(self._seq, context.now_s, len(entries), size)
+        if self.thrifty.defers_commit(progress):
+            age_us = UNKNOWN_MAJORITY_AGE_US  # with an old commit index, the follower would take its state for fresh
+        else:
+            progress.commit_sent = context.core.commit_index
+            age_us = self._majority_age_us
+
+        message = Append(
+            term=self.term,
+            seq=self._seq,
+            prev_index=prev_index,
+            prev_term=prev_term,
+            commit_index=progress.commit_sent,
+            sync_commit=bool(self.level_all_waiters),
+            reserve=self._frees_room,
+            entries=entries,
+            echo=progress.clock,
+            majority_age_us=age_us,
+        )
+        context.transport.send(peer, message)
+
+    def _update_append_fields(self) -> None:
+        """Compute the fields that all appends of this step share."""
+        age_s = self._context.now_s - self.confirmed_s()
+        if age_s < _MAJORITY_AGE_S_MAX:
+            self._majority_age_us = int(age_s * 1e6) + 1  # rounded up, so that no follower understates its staleness
+        else:
+            self._majority_age_us = UNKNOWN_MAJORITY_AGE_US
+        self._frees_room = self.storage_full
+
+    def check_heartbeat_deadline(self) -> None:
+        """If the heartbeat interval has passed, make a heartbeat due and schedule the next one."""
+        context = self._context
+        if context.now_s > self.heartbeat_at:
+            self.is_heartbeat_due = True
+            self.heartbeat_at = context.now_s + context.settings.heartbeat_s
+
+    def _postpone_heartbeat(self) -> None:
+        """Let the entries that every follower was just sent count as a heartbeat."""
+        if self.reads.in_flight or self.level_all_waiters:
+            return  # only a heartbeat repeats their requests, so steady writes would keep a lost one waiting
+        self.heartbeat_at = self._context.now_s + self._context.settings.heartbeat_s
+
+    # -- sending the commit index
 
     def send_commit(self, peer: str | None) -> bool:
         """Send the commit index to `peer` now, or to all followers if `peer` is None.
@@ -557,7 +383,7 @@ class Leadership:
             self._send_entries(peer, progress, heartbeat=False)
         elif handshake.features < COMMIT_NOTICES:  # an earlier release, which knows only heartbeats
             self._majority_age_us = age_us
-            self._send_append(peer, progress, [], 0)
+            self._send_append(peer, progress, [], size=0)
         else:
             progress.commit_sent = commit
             notice = Append(
@@ -573,187 +399,6 @@ class Leadership:
                 majority_age_us=age_us,
             )
             context.send(peer, notice)
-
-    def _may_send(self, progress: Progress) -> bool:
-        """Whether flow control allows more entries."""
-        if not progress.may_send():
-            return False
-        if not progress.match:
-            return True  # it is not known yet how much of its log is durable
-        # A follower with a slow disk replies before it has synced, so the window alone would not bound its memory.
-        return not self._context.is_sync_backlog(progress.match, progress.next - 1)
-
-    def _send_entries(self, peer: str, progress: Progress, heartbeat: bool) -> bool:
-        """Send as many appends with entries as flow control allows. Returns whether any was sent."""
-        log = self._context.journal.log
-        if not progress.room:  # the follower's disk is full, so entries would go into its reserve
-            if not self.storage_full:
-                return False  # a majority can do without it, and its reserve is for deletes
-            if self._is_far_behind(progress) and self._majority_can_store_deletes():
-                return False  # old entries would use up its reserve before it reaches the deletes
-            if not heartbeat:
-                return False  # retrying before the next heartbeat would repeat the same refusal endlessly
-
-        sent = False
-        while progress.next <= log.last_index and self._may_send(progress):
-            size = 0
-            entries: list[tuple[int, bytes]] = []
-            for entry in log.read(progress.next, limits.APPEND_ENTRIES_MAX):
-                if entries and size + len(entry.command) > limits.APPEND_BYTES_MAX:
-                    break
-                entries.append((entry.term, entry.command))
-                size += len(entry.command)
-
-            self._send_append(peer, progress, entries, size)
-            self._sent_commit = self._context.core.commit_index
-            self.send_commit_at = _NEVER
-            sent = True
-            if not progress.room:
-                break  # its reserve may hold no more than one message
-            if progress.next < log.tail[0].index:
-                break  # entries from disk take longer to read, so each step sends only one message of them
-        return sent
-
-    def _send_append(self, peer: str, progress: Progress, entries: list[tuple[int, bytes]], size: int) -> None:
-        context = self._context
-        log = context.journal.log
-        prev_index = max(progress.next - 1, log.first_index)  # a follower that needs a snapshot gets heartbeats too
-        prev_term = log.term_at(prev_index)
-        assert prev_term is not None
-
-        self._seq += 1
-        progress.on_sent(self._seq, context.now_s, len(entries), size)
-        if self.thrifty.defers_commit(progress):
-            age_us = UNKNOWN_MAJORITY_AGE_US  # with an old commit index, the follower would take its state for fresh
-        else:
-            progress.commit_sent = context.core.commit_index
-            age_us = self._majority_age_us
-
-        message = Append(
-            term=self.term,
-            seq=self._seq,
-            prev_index=prev_index,
-            prev_term=prev_term,
-            commit_index=progress.commit_sent,
-            sync_commit=bool(self.level_all_waiters),
-            reserve=self._frees_room,
-            entries=entries,
-            echo=progress.clock,
-            majority_age_us=age_us,
-        )
-        context.transport.send(peer, message)
-
-    def _send_snapshot(self, peer: str, progress: Progress) -> None:
-        try:
-            if progress.snapshot is None:
-                self._begin_snapshot(peer, progress)
-            if progress.snapshot is not None:
-                self._send_chunks(peer, progress.snapshot)
-        except (CorruptData, OSError):
-            # The snapshot's file may be damaged.
-            self._context.snapshots.request_verification()
-            self._retry_snapshot_later(progress)
-
-    def _retry_snapshot_later(self, progress: Progress) -> None:
-        progress.drop_snapshot()
-        progress.snapshot_retry_at_s = self._context.now_s + limits.SNAPSHOT_RETRY_S_MIN
-
-    def _begin_snapshot(self, peer: str, progress: Progress) -> None:
-        if self._context.now_s < progress.snapshot_retry_at_s:
-            return
-        opened = self._context.snapshots.open_latest()
-        if opened is not None:
-            info, file = opened
-            progress.snapshot = SnapshotTransfer(info, file, may_not_fit=not progress.room)
-            self._context.trace("snapshot_sending", to=peer, index=info.index, bytes=info.size)
-
-    def _send_chunks(self, peer: str, sending: SnapshotTransfer) -> None:
-        info = sending.info
-        while (chunk := sending.next_chunk()) is not None:
-            offset, data = chunk
-            self._seq += 1
-            sending.last_seq = self._seq
-            self._context.send(
-                peer, SnapshotChunk(self.term, self._seq, info.index, info.term, offset, info.size, data)
-            )
-
-    # -- replies
-
-    def on_append_reply(self, peer: str, message: AppendReply) -> None:
-        """Handle a follower's reply to an append. The caller has checked that it belongs to this term (R4)."""
-        log = self._context.journal.log
-        progress = self.progress.get(peer)
-        if progress is None or message.seq < progress.first_connection_seq:
-            # It is from a removed member, or from an earlier process whose entries may have been lost with its disk.
-            self._context.count_dropped_message()
-            return
-        if message.index > log.last_index:
-            self._context.count_dropped_message()  # it would count for entries that are yet to be appended
-            return
-
-        progress.on_reply(message, self._context.now_s)
-        if message.success:
-            if not message.room:
-                # The follower accepted nothing: resend the pipelined entries once it has room.
-                progress.restart(progress.match + 1, self._seq + 1)
-                if progress.snapshot is not None:
-                    progress.snapshot.resend_if_lost(message.seq)
-            elif progress.snapshot is not None and message.index >= log.first_index:
-                progress.drop_snapshot()  # the log suffices after all
-            elif progress.snapshots_installed and self._is_caught_up(progress):
-                progress.snapshots_installed = 0  # it counts only the snapshots of one attempt to catch up
-        elif progress.snapshot is not None:
-            # A follower rejects heartbeats until it has the snapshot. Such a reply can reveal a lost chunk.
-            progress.snapshot.resend_if_lost(message.seq)
-        elif progress.is_current_rejection(message.seq):
-            # Every pipelined append after a rejected one is rejected too. Acting on each would resend the entries
-            # that many times.
-            if message.index < progress.previous_match:
-                self._report_lost_entries(peer, progress, message.index)
-            next_index = rules.next_after_reject(log, progress.match, message.index, message.hint_term)
-            progress.restart(next_index, self._seq + 1)
-
-    def _report_lost_entries(self, peer: str, progress: Progress, index: int) -> None:
-        """Log an error because a follower no longer has entries that it once acknowledged.
-
-        This means that its data directory has reverted to an earlier state. The caller resends the entries.
-        """
-        _logger.error(
-            "follower_went_back",
-            member=peer,
-            acknowledged=progress.previous_match,
-            holds=index,
-            advice="Its data directory was put back from a copy, or its disk has lost what was synced. It may have "
-            "forgotten votes too: with another failure, acknowledged writes can be lost.",
-        )
-        progress.previous_match = 0  # report it only once
-
-    def on_snapshot_reply(self, peer: str, message: SnapshotReply) -> None:
-        """Handle a follower's reply to a snapshot chunk. Once it has installed the snapshot, resume sending entries."""
-        progress = self.progress.get(peer)
-        if progress is None or message.seq < progress.first_connection_seq:
-            self._context.count_dropped_message()
-            return
-        if progress.snapshot is None or progress.snapshot.info.index != message.index:
-            self._context.count_dropped_message()  # its offset refers to another file
-            return
-
-        progress.last_message_s = progress.last_reply_s = self._context.now_s
-        if not message.room:  # its disk is full, or its sync is overdue; the reply does not say which
-            self._context.trace("snapshot_refused", to=peer, index=message.index, reason="no_room")
-            self._retry_snapshot_later(progress)
-        elif not message.done and message.offset == 0:  # the follower has discarded what it received
-            self._context.trace("snapshot_refused", to=peer, index=message.index, reason="discarded")
-            self._context.snapshots.request_verification()
-            self._retry_snapshot_later(progress)
-        elif not message.done:
-            progress.snapshot.on_reply(message.offset)
-        else:
-            progress.drop_snapshot()
-            self._context.trace("snapshot_sent", to=peer, index=message.index)
-            progress.snapshots_installed += 1
-            progress.advance_match(message.index)
-            progress.restart(progress.match + 1, self._seq + 1)
 
     # -- reads
 
@@ -844,6 +489,8 @@ class Leadership:
         """Whether a level ALL write is waiting for this leader to sync its own commit index to disk."""
         return any(index > self._context.journal.durable_commit for index, _ in self.level_all_waiters)
 
+    # -- what the Raft step needs besides
+
     def complete_waiters(self) -> None:
         """Complete the reads that a majority has confirmed, and the level ALL writes that every voter has applied."""
         if self.reads.in_flight:
@@ -868,3 +515,380 @@ class Leadership:
                     completed.append(all_done)
             for all_done in completed:
                 all_done(None)
+
+    @property
+    def is_current(self) -> bool:
+        """Whether this node still leads this term. A message may have deposed it earlier in the same step."""
+        core = self._context.core
+        return core.role == LEADER and core.term == self.term
+
+    @property
+    def next_deadline_s(self) -> float:
+        """The monotonic time at which this leader next has to send something, such as a heartbeat."""
+        return min(self.heartbeat_at, self.send_commit_at, self.thrifty.batch_at, self._repeat_round_at)
+
+    def sync_could_commit(self) -> bool:
+        """Whether syncing this node's log could advance the commit index."""
+        commit = self._context.core.commit_index
+        for progress in self._voters:
+            if progress.match > commit:
+                return True
+        return not self._voters  # the only voter commits by its own sync
+
+    def count_voters_holding(self, index: int) -> int:
+        """The number of voters that are known to have the log entry `index` on disk."""
+        count = int(self._context.journal.durable_index >= index)
+        for progress in self._voters:
+            if progress.match >= index:
+                count += 1
+        return count
+
+    def allows_lean_step(self, inbox: list[tuple[str, Message]]) -> bool:
+        """Whether this leader can handle `inbox` on the fast path (a "lean step", see `kvstore.raft.step`)."""
+        now_s = self._context.now_s
+        if self.is_heartbeat_due or now_s > self.heartbeat_at:
+            return False
+        if now_s >= self._majority_until_s:
+            return False  # only a full step checks the quorum
+        if self.level_all_waiters:
+            return False
+
+        for _, progress in self._followers:
+            if not progress.room or progress.snapshot is not None:
+                return False
+
+        # The fast path handles only successful appends and read replies, from members in this term.
+        for peer, message in inbox:
+            if type(message) is AppendReply:
+                if not message.success or not message.room:
+                    return False
+            elif type(message) is not ReadRoundReply:
+                return False
+            if message.term != self.term or peer not in self.progress:
+                return False
+        return True
+
+    def end(self) -> None:
+        """End this term's leadership: abort snapshot transfers, and fail all waiting reads and level ALL writes."""
+        for progress in self.progress.values():
+            progress.drop_snapshot()
+        for read_done in self.reads.abort():
+            read_done(0, NoLeader("the node that was to confirm the read is no longer the leader", read=True))
+        waiting = self.level_all_waiters
+        self.level_all_waiters = []
+        for _, all_done in waiting:
+            all_done(NoLeader("the leader changed"))
+
+    # -- contact with a majority
+
+    def has_majority(self) -> bool:
+        """Whether a majority has been in contact with this leader within an election timeout (check-quorum, R10).
+
+        Call this before `check_heartbeat_deadline`, which hides how late the heartbeat is.
+        """
+        context = self._context
+        late_s = context.now_s - self.heartbeat_at
+        if late_s > context.settings.heartbeat_s:
+            # This node itself has stalled, so its followers had nothing to reply to. Counting that time against them
+            # would depose a leader after each long turn (R14).
+            for _, progress in self._followers:
+                progress.excused_until_s = min(progress.silent_since_s + late_s, context.now_s)
+
+        self._majority_until_s = (
+            self._majority_contact_time_s(map(_get_silent_since_s, self._voters)) + context.settings.election_s_min
+        )
+        return self._context.now_s < self._majority_until_s
+
+    def confirmed_s(self) -> float:
+        """A lower bound on the monotonic time at which a majority last confirmed this node as leader.
+
+        Returns minus infinity if no majority has confirmed it yet, or if no entry of this term is committed yet. Until
+        such an entry is committed, the commit index may not cover all writes that earlier leaders acknowledged.
+        """
+        if not self._has_committed_in_term():
+            return float("-inf")
+        return self._majority_contact_time_s(map(_get_confirmed_s, self._voters))
+
+    def _majority_contact_time_s(self, others_s: Iterable[float]) -> float:
+        """The latest time at which a majority was in contact with this leader.
+
+        `others_s` has the last contact time of each other voter. This node counts as in contact now.
+        """
+        times_s = [self._context.now_s, *others_s] if self._is_voter else [*others_s]
+        return rules.majority_confirmation_time(times_s, self._voters_total)
+
+    def seconds_since_reply(self, peer: str) -> float:
+        """Seconds since `peer` last replied to an append or a snapshot chunk."""
+        return self._context.now_s - self.progress[peer].last_reply_s
+
+    def is_prompt(self, peer: str) -> bool:
+        """Whether the disk and the link of `peer` keep up. Behind a congested link it answers only old appends."""
+        context = self._context
+        progress = self.progress[peer]
+        return progress.syncs_promptly and context.now_s - progress.confirmed_s <= context.settings.election_s_min
+
+    def silence_s(self, peer: str) -> float:
+        """Seconds since the last reply or keepalive from `peer`, not counting time in which either node was busy."""
+        return self._context.now_s - self.progress[peer].silent_since_s
+
+    def busy_followers(self) -> dict[str, float]:
+        """For each follower that has lately reported being busy, and sent nothing since: its last message's age."""
+        now_s = self._context.now_s
+        since_s = now_s - self._context.settings.election_s_min
+        return {
+            peer: now_s - progress.last_message_s
+            for peer, progress in self._followers
+            if progress.busy_s > max(since_s, progress.last_message_s)
+        }
+
+    def has_replied(self, peer: str) -> bool:
+        """Whether the member `peer` has replied to an append that was sent since it last joined the cluster."""
+        progress = self.progress.get(peer)
+        return progress is not None and progress.confirmed_s > _LONG_AGO
+
+    def has_late_replies(self, late_s: float) -> bool:
+        """Whether a majority has answered no message of the last `late_s`, although the load is light.
+
+        It is not light if much is uncommitted, if keepalives show bulk data (R15), or if a voter is busy (R17).
+        """
+        context = self._context
+        since_s = context.now_s - late_s
+        confirmed_s = self._majority_contact_time_s(map(_get_confirmed_s, self._voters))
+        # A recent confirmation means that replies are not late. A recent keepalive or busy report explains them.
+        if max(confirmed_s, self._keepalive_received_s, *(progress.busy_s for progress in self._voters)) >= since_s:
+            return False
+        return context.journal.bytes_since(context.core.commit_index) <= LIGHT_LOAD_BYTES_MAX
+
+    # -- members and connections
+
+    def members_changed(self) -> None:
+        """Handle a membership change: start replicating to new members, and stop replicating to removed ones."""
+        for removed in self.progress.keys() - set(self._context.others):
+            self.progress.pop(removed).drop_snapshot()
+        self._track_members(self._context.journal.last_index + 1)
+        self.is_heartbeat_due = True
+
+    def _track_members(self, next_index: int) -> None:
+        context = self._context
+        for name in context.others:
+            if name not in self.progress:
+                self.progress[name] = Progress(next_index, context.now_s)
+
+        self._followers = list(self.progress.items())
+        self.peers = [name for name in context.voters if name != context.name]
+        self._voters = [self.progress[name] for name in self.peers]
+        self._is_voter = context.name in context.voters
+        self._voters_total = len(context.voters)
+
+    def connected(self, peer: str) -> None:
+        """Restart replication to `peer` after it has reconnected, because earlier requests will never be answered.
+
+        The leader also forgets how much of the log the follower has. The follower's disk may have been restored from an
+        older copy, in which case entries that it had acknowledged must be sent again. For the same reason, replies to
+        earlier messages are dropped from now on: they travel on the follower's connection, and may still arrive.
+        """
+        context = self._context
+        if (progress := self.progress.get(peer)) is not None:
+            progress.drop_snapshot()
+            progress.reconnected(context.journal.last_index, self._seq + 1)
+            # After a reset, the follower's next reply is still a round trip away, so its silence is excused. That needs
+            # a recent message from it: handshakes alone must keep no leader in office (R10).
+            if context.now_s - progress.last_message_s <= context.settings.election_s_min:
+                progress.excused_until_s = context.now_s
+        self.is_heartbeat_due = True
+
+    def disconnected(self, peer: str) -> None:
+        """Abort any snapshot transfer to `peer`, whose connection has closed.
+
+        This closes the snapshot file, so that its disk space can be freed once a newer snapshot replaces it.
+        """
+        if peer in self.progress:
+            self.progress[peer].drop_snapshot()
+
+    # -- followers that catch up
+
+    def oldest_index_followers_need(self, live_bytes_max: int, absent_bytes_max: int) -> int | None:
+        """The index after which the log must be kept for followers to catch up, or None if none needs it.
+
+        Followers that need more log than their bound are ignored. One that is receiving a snapshot counts as live even
+        while it is silent.
+        """
+        context = self._context
+        journal = self._context.journal
+        needed_indices = []
+        for peer, progress in self._followers:
+            silence_s = self.silence_s(peer)
+            if silence_s > FOLLOWER_ABSENCE_S_MAX or not progress.room:
+                continue  # waiting for it would fill this node's disk
+
+            if progress.snapshot is None:
+                index = progress.presumed_match
+                is_live = context.transport.peer(peer) is not None and silence_s <= context.settings.election_s_min
+            else:
+                index = progress.snapshot.info.index
+                is_live = True
+            bytes_max = live_bytes_max if is_live else absent_bytes_max
+            if index >= journal.log.first_index and journal.bytes_since(index) <= bytes_max:
+                needed_indices.append(index)
+        return min(needed_indices, default=None)
+
+    def backlogs(self) -> dict[str, Backlog]:
+        """The backlog of each connected follower that receives a snapshot or lags by more than `log_keep_bytes`."""
+        context = self._context
+        backlogs = {}
+        for peer, progress in self._followers:
+            if (transfer := progress.snapshot) is not None:
+                log_bytes = context.journal.bytes_since(transfer.info.index)
+                backlogs[peer] = Backlog(
+                    transfer.info.size, transfer.acknowledged, log_bytes, progress.snapshots_installed
+                )
+            elif progress.match and context.transport.peer(peer) is not None and not self._is_caught_up(progress):
+                log_bytes = context.journal.bytes_since(progress.match)
+                backlogs[peer] = Backlog(
+                    snapshot_bytes=0,
+                    snapshot_received_bytes=0,
+                    log_bytes=log_bytes,
+                    snapshots_installed=progress.snapshots_installed,
+                )
+        return backlogs
+
+    def _is_caught_up(self, progress: Progress) -> bool:
+        context = self._context
+        journal = self._context.journal
+        committed_bytes = self._committed_bytes_after(progress.match)
+        return progress.match >= journal.log.first_index and committed_bytes <= context.settings.log_keep_bytes
+
+    def _is_far_behind(self, progress: Progress) -> bool:
+        """Whether the follower lacks more committed entries than one message carries."""
+        return self._committed_bytes_after(progress.presumed_match) > limits.APPEND_BYTES_MAX
+
+    def _committed_bytes_after(self, index: int) -> int:
+        journal = self._context.journal
+        return journal.bytes_since(index) - journal.bytes_since(self._context.core.commit_index)
+
+    def _report_lost_entries(self, peer: str, progress: Progress, index: int) -> None:
+        """Log an error because a follower no longer has entries that it once acknowledged.
+
+        This means that its data directory has reverted to an earlier state. The caller resends the entries.
+        """
+        _logger.error(
+            "follower_went_back",
+            member=peer,
+            acknowledged=progress.previous_match,
+            holds=index,
+            advice="Its data directory was put back from a copy, or its disk has lost what was synced. It may have "
+            "forgotten votes too: with another failure, acknowledged writes can be lost.",
+        )
+        progress.previous_match = 0  # report it only once
+
+    # -- sending snapshots
+
+    def _send_snapshot(self, peer: str, progress: Progress) -> None:
+        try:
+            if progress.snapshot is None:
+                self._begin_snapshot(peer, progress)
+            if progress.snapshot is not None:
+                self._send_chunks(peer, progress.snapshot)
+        except (CorruptData, OSError):
+            # The snapshot's file may be damaged.
+            self._context.snapshots.request_verification()
+            self._retry_snapshot_later(progress)
+
+    def _begin_snapshot(self, peer: str, progress: Progress) -> None:
+        if self._context.now_s < progress.snapshot_retry_at_s:
+            return
+        opened = self._context.snapshots.open_latest()
+        if opened is not None:
+            info, file = opened
+            progress.snapshot = SnapshotTransfer(info, file, may_not_fit=not progress.room)
+            self._context.trace("snapshot_sending", to=peer, index=info.index, bytes=info.size)
+
+    def _send_chunks(self, peer: str, sending: SnapshotTransfer) -> None:
+        info = sending.info
+        while (chunk := sending.next_chunk()) is not None:
+            offset, data = chunk
+            self._seq += 1
+            sending.last_seq = self._seq
+            self._context.send(
+                peer, SnapshotChunk(self.term, self._seq, info.index, info.term, offset, info.size, data)
+            )
+
+    def on_snapshot_reply(self, peer: str, message: SnapshotReply) -> None:
+        """Handle a follower's reply to a snapshot chunk. Once it has installed the snapshot, resume sending entries."""
+        progress = self.progress.get(peer)
+        if progress is None or message.seq < progress.first_connection_seq:
+            self._context.count_dropped_message()
+            return
+        if progress.snapshot is None or progress.snapshot.info.index != message.index:
+            self._context.count_dropped_message()  # its offset refers to another file
+            return
+
+        progress.last_message_s = self._context.now_s
+        progress.last_reply_s = self._context.now_s
+        if not message.room:  # its disk is full, or its sync is overdue; the reply does not say which
+            self._context.trace("snapshot_refused", to=peer, index=message.index, reason="no_room")
+            self._retry_snapshot_later(progress)
+        elif not message.done and message.offset == 0:  # the follower has discarded what it received
+            self._context.trace("snapshot_refused", to=peer, index=message.index, reason="discarded")
+            self._context.snapshots.request_verification()
+            self._retry_snapshot_later(progress)
+        elif not message.done:
+            progress.snapshot.on_reply(message.offset)
+        else:
+            progress.drop_snapshot()
+            self._context.trace("snapshot_sent", to=peer, index=message.index)
+            progress.snapshots_installed += 1
+            progress.advance_match(message.index)
+            progress.restart(progress.match + 1, self._seq + 1)
+
+    def _retry_snapshot_later(self, progress: Progress) -> None:
+        progress.drop_snapshot()
+        progress.snapshot_retry_at_s = self._context.now_s + limits.SNAPSHOT_RETRY_S_MIN
+
+    # -- full and slow disks
+
+    @property
+    def storage_full(self) -> bool:
+        """Whether fewer than a majority of the voters have room for more entries."""
+        # Each true value counts one voter: first the others, then this node.
+        able_voters: int = sum(map(_get_has_room, self._voters)) + (self._is_voter and not self._context.full)
+        return 2 * able_voters <= self._voters_total
+
+    @property
+    def reserve_used(self) -> bool:
+        """Whether the disk reserve is used up on so many voters that no majority can store even a delete."""
+        able_voters: int = sum(map(_get_has_reserve, self._voters)) + (
+            self._is_voter and not self._context.reserve_used
+        )
+        return 2 * able_voters <= self._voters_total
+
+    def _majority_can_store_deletes(self) -> bool:
+        """Whether deletes can commit without the voters that are silent, far behind, or out of reserve."""
+        able_voters = int(self._is_voter)
+        for peer in self.peers:
+            progress = self.progress[peer]
+            is_live = self.silence_s(peer) <= self._context.settings.election_s_min
+            able_voters += is_live and progress.reserve and not self._is_far_behind(progress)
+        return 2 * able_voters > self._voters_total
+
+    def has_full_follower_behind(self, index: int) -> bool:
+        """Whether a connected follower lacks the entry `index`, and has no room for it."""
+        return any(
+            not progress.room and progress.match < index and self._context.transport.peer(peer) is not None
+            for peer, progress in self._followers
+        )
+
+    def _snapshot_may_make_room(self, progress: Progress) -> bool:
+        """Whether to offer the snapshot to a follower whose disk is full.
+
+        It has no room for the entries up to the deletes that would free its disk. A snapshot replaces its whole log.
+        """
+        if self._context.now_s < progress.snapshot_retry_at_s:
+            return False  # the last offer failed; a full majority may still need it to store deletes in its reserve
+        snapshots = self._context.snapshots
+        newest = snapshots.latest()
+        return newest is not None and newest.index >= progress.next and not snapshots.is_damaged
+
+    def is_own_disk_behind(self) -> bool:
+        """Whether so many entries were committed without this node's disk that no more may be appended."""
+        return self._context.is_sync_backlog(self._context.journal.durable_index, self._context.core.commit_index)

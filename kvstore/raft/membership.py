@@ -15,7 +15,7 @@ M5  A member is identified by its name and by the identity of its data directory
     which may be the leader. It cannot get that directory's vote, because its log lacks the committed removal.
     When it learns of the replacement, it closes its connections to the former directory.
 M6  A node with an empty data directory votes only in the first election of a new cluster, and only after every other
-    founder has reported that it has no log either (elections.py).
+    founder has reported that it has no log either (first_election.py).
 M7  A node votes and campaigns only while its configuration lists its own data directory. A joining node replays old
     configurations, in which its name may belong to a former member whose votes and entries it lacks. The first
     configuration has no identities, and lists only the directories that founded the cluster. A learner is promoted

@@ -195,7 +195,8 @@ class Progress:
 
         The reply also proves that the follower knew of no later term when the request was sent.
         """
-        self.last_message_s = self.last_reply_s = now_s
+        self.last_message_s = now_s
+        self.last_reply_s = now_s
 
         seq = message.seq
         in_flight = self._in_flight
@@ -260,7 +261,11 @@ class Progress:
         self.restart((self.match or last) + 1, next_seq)
         self.first_connection_seq = next_seq
         self.previous_match = max(self.previous_match, self.match)
-        self.match = self.clock = self.applied = self.commit_durable = self.commit_sent = 0
+        self.match = 0
+        self.clock = 0
+        self.applied = 0
+        self.commit_durable = 0
+        self.commit_sent = 0
         self.snapshots_installed = 0
         self._unanswered.clear()
 

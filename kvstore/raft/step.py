@@ -126,7 +126,8 @@ class Stepper:
 
         lead = self._roles.leadership
         try:
-            self._context.now_s = self._core.now_s = self._clock.monotonic()
+            self._context.now_s = self._clock.monotonic()
+            self._core.now_s = self._context.now_s
             if not self._allows_lean_step(lead):
                 self._full_step()
             elif lead is None:
@@ -306,7 +307,9 @@ class Stepper:
     def _stall_on_full_disk(self) -> None:
         """Pause Raft, because even the space that is reserved for elections is full."""
         context = self._context
-        context.stalled = context.full = context.reserve_used = True
+        context.stalled = True
+        context.full = True
+        context.reserve_used = True
         context.discard_held_messages()  # they promise votes and entries that are not on disk
         self._inbox.clear()
 

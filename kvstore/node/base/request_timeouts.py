@@ -38,7 +38,8 @@ class RequestTimeouts:
         number = int(deadline / self._bucket_s) + 1  # rounded up, so that nothing times out early
         bucket = self._buckets.get(number)
         if bucket is None:
-            bucket = self._buckets[number] = {}
+            bucket = {}
+            self._buckets[number] = bucket
             self._schedule_sweep(number)
         bucket[waiting] = None
         return bucket
