@@ -142,8 +142,10 @@ _DECODER: Final[msgpack.Decoder[Action]] = msgpack.Decoder(Action)
 
 
 class PasswordChange(Fields, frozen=True):
-    """The part of a request that its digest cannot cover. It is stored with the result under an idempotency key, and
-    the node that serves a retry compares it. `grace_ms` is 0 if the log entry has none.
+    """Lets a node check that a retry asks for the same password as the first attempt.
+
+    The request's digest cannot show that, because each attempt has its own salt. So this is stored with the result
+    under the idempotency key. `grace_ms` is 0 if the log entry has none.
     """
 
     record: bytes

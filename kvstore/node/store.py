@@ -77,7 +77,18 @@ class Pending:
     must not raise or block. Only the node sets the attributes, and only those that the request needs.
     """
 
-    __slots__ = ("count", "deadline", "deadline_bucket", "ended", "key", "level", "ops", "owner", "read_index", "size")
+    __slots__ = (
+        "count",
+        "deadline",
+        "deadline_bucket",
+        "detached",
+        "key",
+        "level",
+        "ops",
+        "owner",
+        "read_index",
+        "size",
+    )
 
     deadline: float
     """The deadline, in event loop time."""
@@ -85,9 +96,10 @@ class Pending:
     """The bucket of `RequestTimeouts` that will time it out, or None. It leaves the bucket when it completes."""
     count: int
     """The number of operations of a write, which equals the number of its results."""
-    ended: bool
-    """Set when it completes, or is handed to a task or to the hint log. Deadlines, read rounds and proposals ignore it
-    from then on, so that it completes only once.
+    detached: bool
+    """Whether deadlines, read rounds and the queue of proposals must ignore it, so that it completes only once.
+
+    It is set when the request completes, and when a task or the hint log takes it over.
     """
     key: bytes
     """The key of a `read`."""
@@ -137,7 +149,7 @@ class Pending:
 
     def done(self) -> bool:
         """Whether this request has been completed, or handed to a task."""
-        return self.ended
+        return self.detached
 
     def set_result(self, _reached: None) -> None:
         """Called when the log index that this request waits for has been applied."""

@@ -64,7 +64,7 @@ class SingleNode:
     def __init__(self, name: str) -> None:
         self.name = name
         self.leader = name
-        self.configuration = Configuration(0, (Member(name, "", "", True, ""),))
+        self.configuration = Configuration(index=0, members=(Member(name, peer="", http="", voter=True, identity=""),))
 
     def peer(self, name: str) -> Peer | None:
         """There are none."""

@@ -38,7 +38,13 @@ class Announcements:
 
     def __init__(self, context: NodeContext, hold: int | None) -> None:
         self._engine = context.engine
-        self.own = Peer(self._engine.name, "", 0, "", feature_level_max=None if hold is None else min(hold, LEVEL))
+        self.own = Peer(
+            self._engine.name,
+            identity="",
+            incarnation=0,
+            http="",
+            feature_level_max=None if hold is None else min(hold, LEVEL),
+        )
         """What this node announces. Only the name and the feature levels are filled in."""
         self._handshakes: dict[str, Peer] = {}
 

@@ -75,7 +75,7 @@ class AwaitedProposal(Pending):
         self.deadline = deadline
         self.future: asyncio.Future[tuple[Sequence[Any], Acks]] = loop.create_future()
         self.deadline_bucket = None
-        self.ended = False
+        self.detached = False
         self.ops = ops
         self.count = len(ops)
         self.size = sum(map(op_bytes, ops))
@@ -85,7 +85,7 @@ class AwaitedProposal(Pending):
             self.future.set_result((results[first : first + self.count], acks))
 
     def set_exception(self, error: Exception) -> None:
-        self.ended = True
+        self.detached = True
         if not self.future.done():
             self.future.set_exception(error)
 
@@ -347,8 +347,8 @@ class Proposals:
             # `results` has one item for each operation, in the order of the requests.
             first_result = 0
             for pending in requests:
-                if not pending.ended:
-                    pending.ended = True
+                if not pending.detached:
+                    pending.detached = True
                     if pending.deadline_bucket is not None:
                         # A write on the direct path no longer needs its timeout, or its share of the `waiting_limit`.
                         del pending.deadline_bucket[pending]
@@ -417,7 +417,7 @@ class Proposals:
         self._batches = []
 
         for pending in queue:
-            if not pending.ended:
+            if not pending.detached:
                 pending.set_exception(NotProposed())
         for batch in batches:
             if not batch.future.done():
@@ -426,7 +426,7 @@ class Proposals:
 
 def _fail_all(requests: list[Pending], error: KvError) -> None:
     for pending in requests:
-        if not pending.ended:
+        if not pending.detached:
             # Each caller adds its own level and leader to the error, so each gets a copy.
             pending.set_exception(type(error)(error.detail, outcome=error.outcome))
 

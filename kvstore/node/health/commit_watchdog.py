@@ -13,7 +13,7 @@ gain nothing, and the leader goes on serving what it can.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
-from typing import Final
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -40,10 +40,18 @@ LATE_ANSWER_S_MAX: Final = 10.0
 QUERY_EVERY_S: Final = 0.7
 
 
+class _LogPosition(NamedTuple):
+    """A log index during the leadership of `term`. Any position of a later term compares higher."""
+
+    term: int
+    log_index: int
+
+
 class CommitWatchdog:
     """Watches the commit index while this node leads.
 
-    `writable_from` is `kvstore.node.membership.overview.Overview.writable_from`.
+    `writable_from(follower, extra_s)` asks a follower which members answer it promptly and can store entries, and waits
+    `extra_s` longer than usual. It returns None if the follower's version is too old to say.
     """
 
     def __init__(
@@ -63,10 +71,13 @@ class CommitWatchdog:
         self._tasks = Tasks("commit watchdog", loop)
         self._queried_s = float("-inf")
 
-        self._waiting_at: tuple[int, int] | None = None  # the `_position` at the last check
-        self._waiting_since_s = 0.0
+        # A stall is a time in which nothing at all is committed. It is only reported.
+        self._stalled_at: _LogPosition | None = None  # the `_commit_position` at the last check
+        self._stalled_since_s = 0.0
         self._stall_logged = False
-        self._timed_entry = (0, 0)  # the term and index of the entry whose commit is being timed
+
+        # Commits can be late without a stall. So one entry at a time is timed until its commit, for the third symptom.
+        self._timed_entry = _LogPosition(term=0, log_index=0)
         self._timed_since_s = 0.0
 
         self._late_after_s = settings.election_s_max
@@ -76,7 +87,7 @@ class CommitWatchdog:
     @property
     def stalled_s(self) -> float:
         """How long entries have been waiting on this leader while none was committed."""
-        return 0.0 if self._waiting_at is None else self._loop.time() - self._waiting_since_s
+        return 0.0 if self._stalled_at is None else self._loop.time() - self._stalled_since_s
 
     def on_leadership_changed(self) -> None:
         """Begin the checks if this node leads. They end when one finds that it no longer does."""
@@ -89,11 +100,11 @@ class CommitWatchdog:
             self._timer.cancel()
         self._tasks.cancel()
 
-    def _position(self) -> tuple[int, int] | None:
+    def _commit_position(self) -> _LogPosition | None:
         """The term and the commit index, if this node leads and entries wait for their commit."""
         status = self._engine.status()
         waiting = self._engine.leads and status.last_index > status.commit_index
-        return (status.term, status.commit_index) if waiting else None
+        return _LogPosition(status.term, status.commit_index) if waiting else None
 
     def _check(self) -> None:
         self._timer = self._loop.call_later(CHECK_EVERY_S, self._check) if self._engine.leads else None
@@ -110,12 +121,12 @@ class CommitWatchdog:
 
     def _track_commits(self) -> None:
         """Note since when entries have been waiting, and log the start and the end of a stall."""
-        position = self._position()
-        if position != self._waiting_at:
+        committed = self._commit_position()
+        if committed != self._stalled_at:
             if self._stall_logged:
                 self._trace("commit_resumed", stalled_s=round(self.stalled_s, 1))
-            self._waiting_at = position
-            self._waiting_since_s = self._loop.time()
+            self._stalled_at = committed
+            self._stalled_since_s = self._loop.time()
             self._stall_logged = False
 
         if self.stalled_s > STALLED_S_MIN and not self._stall_logged:
@@ -126,13 +137,13 @@ class CommitWatchdog:
             log.warning("commit_stalled", **facts)
 
         # Once the timed entry is committed, time the newest one.
-        if position is not None and position >= self._timed_entry:
-            self._timed_entry = self._engine.term, self._engine.status().last_index
+        if committed is not None and committed >= self._timed_entry:
+            self._timed_entry = _LogPosition(self._engine.term, self._engine.status().last_index)
             self._timed_since_s = self._loop.time()
 
     def _is_commit_late(self) -> bool:
-        position = self._position()
-        is_waiting = position is not None and position < self._timed_entry
+        committed = self._commit_position()
+        is_waiting = committed is not None and committed < self._timed_entry
         return is_waiting and self._loop.time() - self._timed_since_s >= COMMIT_S_MAX
 
     def _are_replies_late(self) -> bool:
@@ -188,10 +199,10 @@ class CommitWatchdog:
         if not is_majority(writable, voters):
             return False
 
-        if self._may_be_the_obstacle():
-            if engine.name not in writable:
-                return True  # that majority does without this node
-        elif not self._is_commit_late():
+        may_be_the_obstacle = self._may_be_the_obstacle()
+        if may_be_the_obstacle and engine.name not in writable:
+            return True  # that majority does without this node
+        if not may_be_the_obstacle and not self._is_commit_late():
             return False  # the symptom has passed
 
         # Load makes commits late too, and must cause no election. But it does not silence a voter.

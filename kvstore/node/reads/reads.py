@@ -1,4 +1,19 @@
-"""Reads at every level: wait until the applied state is as fresh as the level requires, then read it."""
+"""Reads at every level: wait until the applied state is as fresh as the level requires, then read it.
+
+A node's state may lag behind writes that clients have had acknowledged. `Reads.wait` chooses what a read waits for. The
+usual cases need no task of their own:
+
+    level    case                                      waits for                          completed by
+    ONE      usual                                     nothing                            `wait` itself
+    ONE      this node has restarted, or has no vote   the state to catch up              a task
+    QUORUM   usual                                     a read index                       `_on_read_index`
+    QUORUM   that index is not applied yet             its entry                          `AppliedWaits`
+    QUORUM   no leader, or its key has a hint          a read index, and that hint        a task
+    ALL      usual                                     one survey of all voters, shared   `_survey`
+    ALL      the survey has not confirmed its key      a comparison of that key alone     a task
+
+Coroutines use `view` or `wait_until_fresh`, which put a future around the same paths.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
@@ -85,7 +100,7 @@ class Reads:
     # -- reads without a task
 
     def read(self, pending: Pending, key: bytes, level: Level, deadline: float) -> None:
-        """See `kvstore.node.store.DataStore`."""
+        """Read `key` at `level`, and call `pending.on_read` or `pending.on_error` by `deadline`."""
         pending.key = key
         self.wait(pending, level, deadline)
 
@@ -95,7 +110,7 @@ class Reads:
         pending.level = level
         pending.deadline = deadline
         pending.read_index = 0
-        pending.ended = True  # deadlines and read rounds ignore it, unless it comes to wait for a read index below
+        pending.detached = True  # only a read at QUORUM is attached to a deadline and a read round, below
 
         if level is Level.ONE or self._context.fence.reason is not None:
             if (refusal := self._status.refusal(level, read=True)) is not None:
@@ -120,7 +135,7 @@ class Reads:
                 self._continue_in_task(pending)
             return
 
-        pending.ended = False
+        pending.detached = False
         pending.deadline_bucket = self._context.deadlines.add_waiter(pending, deadline)
         # The read index is requested after the read has arrived. An earlier one could miss an acknowledged write.
         if not self._arrived:
@@ -133,7 +148,7 @@ class Reads:
         self._arrived = []
         if self._overlay.newest_position:  # this node has pending writes at level ONE
             for pending in reads:
-                if pending.ended:
+                if pending.detached:
                     continue
                 # A read index covers only the log. A client would miss its own write at level ONE that is still
                 # pending on this node (HB1).
@@ -146,7 +161,7 @@ class Reads:
     def _on_read_index(self, reads: list[Pending], index: int, error: BaseException | None) -> None:
         is_applied = index <= self._state.machine.applied_index
         for pending in reads:
-            if pending.ended:
+            if pending.detached:
                 continue  # it has timed out, or a task has taken it over; it must not complete twice
             if error is not None:
                 self._continue_in_task(pending)  # a read changes nothing, so it is retried until its deadline
@@ -159,7 +174,7 @@ class Reads:
 
     def reached(self, pending: Pending) -> None:
         """Complete the read `pending`, because this node has now applied every write that the read must see."""
-        pending.ended = True
+        pending.detached = True
         self.open -= 1
         if pending.deadline_bucket is not None:
             pending.deadline_bucket.pop(pending, None)
@@ -170,7 +185,7 @@ class Reads:
 
     def on_failed(self, pending: Pending, _expired: Exception) -> None:
         """Fails a read whose deadline has passed."""
-        pending.ended = True
+        pending.detached = True
         self.open -= 1
         if pending.read_index:  # it was waiting for that index to be applied
             self._applied.forget()
@@ -192,11 +207,11 @@ class Reads:
         if pending.deadline_bucket is not None:
             pending.deadline_bucket.pop(pending, None)
             pending.deadline_bucket = None
-        pending.ended = True  # only the task completes it now
-        self._tasks.start(self._complete_after(pending, partial(self._wait_for_state, pending, hint_position)))
+        pending.detached = True  # only the task completes it now
+        self._tasks.start(self._complete_after(pending, partial(self._catch_up_with_hints, pending, hint_position)))
 
-    async def _wait_for_state(self, pending: Pending, hint_position: int) -> None:
-        await self._wait_for_freshness(pending.level, pending.deadline)
+    async def _catch_up_with_hints(self, pending: Pending, hint_position: int) -> None:
+        await self._catch_up(pending.level, pending.deadline)
         await self._barrier.wait_for_position(hint_position, pending.deadline)
 
     async def _complete_after(self, pending: Pending, wait: Callable[[], Awaitable[None]]) -> None:
@@ -231,13 +246,16 @@ class Reads:
             log.exception("read_failed")
             unconfirmed = None
 
-        # If `unconfirmed` is None, the survey has shown nothing: not even that this node's state is fresh.
+        # A failed survey shows nothing: neither that a key is equal everywhere, nor that this node's state is fresh.
+        is_fresh = unconfirmed is not None
+        unconfirmed = unconfirmed or set()
+
         can_read = self._can_read_at_level_one and self._status.refusal(Level.ONE, read=True) is None
         for pending in reads:
-            if can_read and unconfirmed is not None and pending.key not in unconfirmed:
+            if is_fresh and can_read and pending.key not in unconfirmed:
                 self.reached(pending)
             else:
-                wait = partial(self._verify_alone, pending, is_fresh=unconfirmed is not None)
+                wait = partial(self._verify_alone, pending, is_fresh=is_fresh)
                 self._tasks.start(self._complete_after(pending, wait))
 
     async def _verify_alone(self, pending: Pending, *, is_fresh: bool) -> None:
@@ -269,14 +287,14 @@ class Reads:
         else:
             if (refusal := self._status.refusal(level, read=True)) is not None:
                 raise refusal
-            await self._wait_within_read_limit(level, self._wait_for_freshness(level, deadline, staleness_s_max))
+            await self._count_as_open_read(level, self._catch_up(level, deadline, staleness_s_max))
 
         if min_revision is not None and min_revision > self._state.machine.revision:
             # The client has seen that revision on another node. An older state would take it back in time.
             reached = self._revisions.catch_up(
                 self._context.deadlines, min_revision, self._state.machine.revision, deadline
             )
-            await self._wait_within_read_limit(level, reached)
+            await self._count_as_open_read(level, reached)
 
     async def wait_for_replay(self, deadline: float) -> None:
         """Returns once the state has everything that it had before this node restarted.
@@ -287,7 +305,7 @@ class Reads:
         await self._applied.catch_up(self._context.deadlines, self._status.replay_end, applied_index, deadline)
 
     async def view(self, query: Query[T], *, level: Level = Level.QUORUM, timeout_s: float) -> T:
-        """See `kvstore.node.store.DataStore`."""
+        """Run `query` once the state is as fresh as `level` requires, and return its result."""
         deadline = self._context.deadline_in(timeout_s)
         if level is not Level.ALL:
             await self.wait_until_fresh(level, deadline, query.min_revision, query.max_staleness_s, query.footprint)
@@ -309,7 +327,7 @@ class Reads:
     # -- the applied state, without waiting
 
     def read_now(self, key: bytes, level: Level) -> ReadAnswer:
-        """See `kvstore.node.store.NodeStore`."""
+        """The result of `record_now`, with the revision, index, leader and stamp that a response needs."""
         machine = self._state.machine
         record = self.record_now(key, level) if level is Level.ONE else machine.get(key)
         return new_tuple(
@@ -318,15 +336,15 @@ class Reads:
         )
 
     def pending_keys(self, start: bytes, end: bytes | None) -> Iterable[bytes]:
-        """See `kvstore.node.store.NodeStore`."""
+        """The keys in a range that have a pending write at level ONE on this node."""
         return self._overlay.keys(start, end)
 
     def record_now(self, key: bytes, level: Level) -> Record | None:
-        """See `kvstore.node.store.NodeStore`."""
+        """The record of `key` in the applied state. Level ONE also sees this node's pending writes."""
         machine = self._state.machine
         return self._overlay.record(machine, key) if level is Level.ONE else machine.get(key)
 
-    # -- waiting
+    # -- catching up, within the limit on open reads
 
     @property
     def _can_read_at_level_one(self) -> bool:
@@ -335,7 +353,7 @@ class Reads:
     def _overloaded_error(self, level: Level) -> Overloaded:
         return Overloaded(f"{self.open} reads are waiting already", read=True, level=level, retry_after_s=1.0)
 
-    async def _wait_within_read_limit(self, level: Level, wait: Coroutine[Any, Any, None]) -> None:
+    async def _count_as_open_read(self, level: Level, wait: Coroutine[Any, Any, None]) -> None:
         if self.open >= limits.READS_PENDING_MAX:
             wait.close()  # or Python would warn that the coroutine was never awaited
             raise self._overloaded_error(level)
@@ -345,7 +363,7 @@ class Reads:
         finally:
             self.open -= 1
 
-    async def _wait_for_freshness(self, level: Level, deadline: float, staleness_s_max: float | None = None) -> None:
+    async def _catch_up(self, level: Level, deadline: float, staleness_s_max: float | None = None) -> None:
         if level is Level.QUORUM:
             await self._read_index.catch_up(deadline)
             return

@@ -224,9 +224,13 @@ def _reraise_as_backup_errors(disk: Disk, path: str, vault: Vault) -> Iterator[N
 
 
 def _summary(info: SnapshotInfo, header: Mapping[str, Any]) -> BackupSummary:
-    # These optional fields are lists of counters. The number of collections is the third, that of streams the first.
-    collections = header.get("collections", (0, 0, 0))[2]
-    streams = header.get("streams", (0,))[0]
+    collections = 0
+    if "collections" in header:
+        _version, _floor, collections, *_ = header["collections"]
+    streams = 0
+    if "streams" in header:
+        streams, *_ = header["streams"]
+
     return BackupSummary(
         snapshot=info,
         revision=header["revision"],

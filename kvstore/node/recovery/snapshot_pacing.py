@@ -79,8 +79,8 @@ class SnapshotPacing:
         if not self._is_far_behind():
             self._end_delay()
 
-    def delays_writes(self) -> bool:
-        """Whether the leader must hold back the entries that it is about to append."""
+    def delay_writes_if_behind(self) -> bool:
+        """Begin or continue a delay if the snapshot is far behind. Returns whether the leader must hold entries."""
         if not self._is_running or self._delay_has_expired or not self._is_far_behind():
             self._delay_has_expired = False
             return False

@@ -125,9 +125,9 @@ def _record_changes(contents: Contents) -> None:
     for name in sorted(changed):
         if (cache := contents.caches.get(database_of(name))) is not None:
             # A possible lock stops waiting for its pin once it has a deadline, or is gone (P3 of `pins`).
-            awaits_pin = cache.unpinned_locks.get(name) is not None
-            if awaits_pin and (_has_deadline(contents, name) or not contents.has(name)):
-                pins.cancel_pending(contents, name)
+            has_pending_pin = cache.pending_pins.get(name) is not None
+            if has_pending_pin and (_has_deadline(contents, name) or not contents.has(name)):
+                pins.cancel_pending_pin(contents, name)
                 pins.pin(contents, (name,))
             _classify(contents, cache, name, is_use=True)
     changed.clear()

@@ -149,7 +149,7 @@ def _put_unconditional(
         revision = contents.revision + 1
         version = changes.write(contents, revision, key, value, old, pack, sets_value=True)
         if contents.caches:
-            pins.cancel_pending(contents, key)
+            pins.cancel_pending_pin(contents, key)
         result = new_tuple(OpResult, (APPLIED, revision, version, b""))
 
     if write_name is not None:

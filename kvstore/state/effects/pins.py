@@ -1,12 +1,17 @@
-"""Pins, which mark the keys of the Redis databases 1 to 15 that may be locks. From feature level 9 on:
+"""Pins: eviction must not remove a lock, or a second client could take it while the first still holds it.
+
+To Redis, a lock is an ordinary key with a time to live, as a cached value is. What differs is how it is written:
+`SET k v NX PX 30000` creates the key only if it is absent. Such a key gets a *pin*, and the policy that evicts keys
+with a time to live spares it if it is small (EV2 of `eviction_policies`). Only the Redis databases 1 to 15 have pins.
 
 P1. A key of any type is pinned if it was created because it was absent: by a batch with a guard on it, or by a step
     that only adds what is absent. A batch with a guard on a pinned key leaves it pinned, even if it recreates the key.
 P2. A key of unknown origin is pinned too: an imported one, and one whose time to live was a lease.
-P3. The pin is a bit of the key's deadline. It survives a new time to live and a rename, but no unconditional put. A
-    database that evicts also remembers the newest such keys without a deadline, for SETNX followed by EXPIRE.
+P3. The pin is stored as one bit of the key's deadline. It survives a new time to live and a rename, but no
+    unconditional put. Between SETNX and EXPIRE a key has no deadline yet, so its pin is *pending*. A database that
+    evicts remembers the newest pending pins.
 
-Below level 9, only a string is pinned, by a put with a time to live and a guard.
+Below feature level 9, only a string is pinned, by a put with a time to live and a guard.
 """
 
 from collections.abc import Iterable
@@ -20,7 +25,7 @@ from kvstore.state.contents import Contents
 from kvstore.state.lifetimes.cache import INDEX_BYTES
 from kvstore.state.lifetimes.expiry_deadlines import is_pinned, with_pin
 
-_UNPINNED_LOCKS_MAX: Final = 10_000  # part of the format
+_UNPINNED_LOCKS_MAX: Final = 10_000  # the bound on pending pins; part of the format
 
 
 def has_pin(contents: Contents, name: bytes) -> bool:
@@ -28,21 +33,21 @@ def has_pin(contents: Contents, name: bytes) -> bool:
     return is_pinned(contents.deadlines.strings.get(name)) or is_pinned(contents.deadlines.others.get(name))
 
 
-def awaits_deadline(contents: Contents, name: bytes) -> bool:
+def has_pending_pin(contents: Contents, name: bytes) -> bool:
     """Whether the key `name` will be pinned when it gets a deadline (P3)."""
     cache = contents.caches.get(database_of(name))
-    return cache is not None and cache.unpinned_locks.get(name) is not None
+    return cache is not None and cache.pending_pins.get(name) is not None
 
 
-def cancel_pending(contents: Contents, name: bytes) -> None:
+def cancel_pending_pin(contents: Contents, name: bytes) -> None:
     """The key `name` will no longer be pinned when it gets a deadline (P3)."""
-    if contents.caches and awaits_deadline(contents, name):
-        contents.caches[database_of(name)].unpinned_locks.pop(name)
+    if contents.caches and has_pending_pin(contents, name):
+        contents.caches[database_of(name)].pending_pins.pop(name)
         contents.databases.add_index_bytes(database_of(name), -INDEX_BYTES)
 
 
 def may_be_lock(contents: Contents, name: bytes) -> bool:
-    """Whether the key `name` has a pin, or else a lease, which does not record whether its put had a condition."""
+    """Whether the key `name` has a pin or a lease. A lease does not record how its key was created (P2)."""
     record = contents.records.get(name)
     return has_pin(contents, name) or (record is not None and metadata(record)[METADATA_LEASE] != 0)
 
@@ -53,12 +58,12 @@ def pinned_by_guards(contents: Contents, guards: Iterable[Guard]) -> set[bytes]:
     return {
         name
         for name in names
-        if not contents.has(name) or may_be_lock(contents, name) or awaits_deadline(contents, name)
+        if not contents.has(name) or may_be_lock(contents, name) or has_pending_pin(contents, name)
     }
 
 
 def pin(contents: Contents, names: Iterable[bytes]) -> None:
-    """Pin those of `names` that exist."""
+    """Pin those of `names` that exist. A key without a deadline gets a pending pin (P3)."""
     if contents.feature_level < EVICTION_BY_USE:
         return
 
@@ -72,11 +77,11 @@ def pin(contents: Contents, names: Iterable[bytes]) -> None:
             index.put(contents.interned(name), with_pin(deadline))
             contents.databases.note_change(name)
         elif (cache := contents.caches.get(database)) is not None:
-            locks = cache.unpinned_locks
+            pending = cache.pending_pins
             old_index_bytes = cache.index_bytes
             # Ordered by age: the revision counts the changes of strings, and the version those of collections.
-            locks.put(contents.interned(name), contents.revision + contents.collections.version)
-            if len(locks) > _UNPINNED_LOCKS_MAX:
-                _, oldest = locks.first()
-                locks.pop(oldest)
+            pending.put(contents.interned(name), contents.revision + contents.collections.version)
+            if len(pending) > _UNPINNED_LOCKS_MAX:
+                _, oldest = pending.first()
+                pending.pop(oldest)
             contents.databases.add_index_bytes(database, cache.index_bytes - old_index_bytes)

@@ -356,7 +356,7 @@ class _BatchExecutor:
             old = self._string(name) or _PendingString(b"")
             self._strings[name] = structs.replace(old, value=step.value)
         else:
-            pins.cancel_pending(self._contents, name)
+            pins.cancel_pending_pin(self._contents, name)
             self._strings[name] = self._string_with_ttl(name, step.value, max(step.ttl_ms, 0), pinned=pinned)
         return 1
 
@@ -405,7 +405,7 @@ class _BatchExecutor:
             self._overwritten.add(name)
         else:
             delete_non_string(self._contents, name, self._stamp[STAMP_MS])
-        pins.cancel_pending(self._contents, name)
+        pins.cancel_pending_pin(self._contents, name)
         return int(kind is not None)
 
     def mark_deleted(self, step: steps.MarkDeleted) -> int:
@@ -456,7 +456,7 @@ class _BatchExecutor:
             raise _StepError(steps.RESULT_TOO_LARGE)
 
         # RENAMENX can take a lock, and a possible lock stays one under its new name.
-        if step.only_if_absent or source in self.possible_locks or pins.awaits_deadline(self._contents, source):
+        if step.only_if_absent or source in self.possible_locks or pins.has_pending_pin(self._contents, source):
             self.possible_locks.add(target)
         string = self._string(source)
         self._remove_key(target)

@@ -23,7 +23,7 @@ class Cache:
     """The keys of one database, each either evictable or spared.
 
     `clock` counts the writes of evictable keys, and `evictable` maps each to the reading of its last use. `spared` maps
-    the others to their sizes. `unpinned_locks` has possible locks that lack a deadline to carry their pin, each with
+    the others to their sizes. `pending_pins` has possible locks that lack a deadline to carry their pin, each with
     a number that orders them by age. The keys from `scan_from` on have yet to be classified under the present policy;
     it is None when all are. `is_upgrading`: that scan began with the upgrade to feature level 9.
     """
@@ -32,13 +32,13 @@ class Cache:
         "clock",
         "evictable",
         "is_upgrading",
+        "pending_pins",
         "policy",
         "prefix",
         "protected",
         "scan_from",
         "spared",
         "spared_bytes",
-        "unpinned_locks",
     )
 
     def __init__(self, database: int, policy: int, *, is_upgrading: bool) -> None:
@@ -50,7 +50,7 @@ class Cache:
         self.spared_bytes = 0
         self.evictable: DeadlineIndex[bytes] = DeadlineIndex(b"evictable")
         self.spared: DeadlineIndex[bytes] = DeadlineIndex(b"spared")
-        self.unpinned_locks: DeadlineIndex[bytes] = DeadlineIndex(b"unpinned")
+        self.pending_pins: DeadlineIndex[bytes] = DeadlineIndex(b"unpinned")
 
         self.scan_from: bytes | None = self.prefix
         self.protected: tuple[bytes, ...] | None = None
@@ -62,12 +62,12 @@ class Cache:
     @property
     def index_bytes(self) -> int:
         """The memory of this object, in bytes."""
-        return INDEX_BYTES * (len(self.evictable) + len(self.spared) + len(self.unpinned_locks))
+        return INDEX_BYTES * (len(self.evictable) + len(self.spared) + len(self.pending_pins))
 
     @property
     def digest(self) -> int:
         """A hash of the indexes."""
-        return self.evictable.digest + self.spared.digest + self.unpinned_locks.digest
+        return self.evictable.digest + self.spared.digest + self.pending_pins.digest
 
     def rescan(self) -> None:
         """Have all keys classified again."""
@@ -128,7 +128,7 @@ class Cache:
 
     def rows(self) -> Iterator[tuple[int, int, bytes]]:
         """Snapshot rows of the indexes as they are now: (0 evictable, 1 spared, 2 unpinned lock; value; name)."""
-        indexes = [index.copy_entries() for index in (self.evictable, self.spared, self.unpinned_locks)]
+        indexes = [index.copy_entries() for index in (self.evictable, self.spared, self.pending_pins)]
         return ((kind, *entry) for kind, entries in enumerate(indexes) for entry in entries)
 
     def load(self, kind: Any, value: Any, name: bytes) -> None:
@@ -141,7 +141,7 @@ class Cache:
         elif kind == _SPARED_ROW:
             self.spare(name, value)
         else:
-            self.unpinned_locks.put(name, value)
+            self.pending_pins.put(name, value)
 
 
 def _is_value(value: object) -> bool:

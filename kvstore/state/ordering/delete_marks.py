@@ -1,4 +1,8 @@
-"""Delete marks: when clients last deleted a key or a range. An older hint is superseded (SM8 of `machine`).
+"""Delete marks: a write at level ONE that arrives late must not bring back a key that was deleted after it.
+
+Suppose that n1 acknowledges `x = 1` at level ONE and crashes, and the client then deletes `x` at n2. The delete finds
+nothing, and so leaves no tombstone. It leaves a *mark* with its stamp. When n1 returns and hands off the put, the put
+is older than the mark, and is superseded (SM8 of `machine`).
 
 A tombstone records that a string was removed, for whatever reason. A mark records the request, even if it found
 nothing. It takes no revision, and neither watches nor the history see it. Only the marks of later deletes displace it.
@@ -56,13 +60,18 @@ class DeleteMarks:
             self._keys.put(target, stamp)
             return
 
+        start, end = target
         self._ranges.put(target, stamp)
-        self._newest_range.assign(*target, target)
+        self._newest_range.assign(start, end, target)
         if len(self._ranges.stamps) > _RANGE_MARKS_MAX:
-            oldest = self._ranges.drop_oldest()
-            # Where the oldest range is also the newest, it is the only one.
-            for start, end in self._newest_range.find(*oldest, oldest):
-                self._newest_range.assign(start, end, None)
+            self._drop_oldest_range()
+
+    def _drop_oldest_range(self) -> None:
+        oldest = self._ranges.drop_oldest()
+        start, end = oldest
+        # The parts of it that no newer range has covered are left without a mark.
+        for part_start, part_end in self._newest_range.find(start, end, oldest):
+            self._newest_range.assign(part_start, part_end, None)
 
     def trim(self, keys_max: int) -> None:
         """Drop a few of the oldest marks of keys, if they exceed their bounds."""

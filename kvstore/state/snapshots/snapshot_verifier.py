@@ -83,7 +83,7 @@ class SnapshotVerifier(SnapshotLoader):
         for cache in self._contents.caches.values():
             cache.evictable = _DeadlineSummary(cache.evictable)
             cache.spared = _DeadlineSummary(cache.spared)
-            cache.unpinned_locks = _DeadlineSummary(cache.unpinned_locks)
+            cache.pending_pins = _DeadlineSummary(cache.pending_pins)
 
     def _add_suspect_records(self, keys: Sequence[bytes], records: Sequence[PackedRecord]) -> None:
         super()._add_suspect_records(keys, records)  # raises a more exact error, unless only a hash is wrong
