@@ -1,4 +1,17 @@
-"""One HTTP/1.1 connection: it writes a request, parses the response, and times the wait."""
+"""One HTTP/1.1 connection: it writes a request, parses the response, and times the wait.
+
+`Connection.exchange` is the main path. A silent node may be slow or frozen, so four things can fall due while a request
+waits. One timer serves them all (`_schedule_check`):
+
+    the deadline       the request fails
+    the idle timeout   it fails because nothing has arrived for too long
+    a probe            the pool tests whether the node is frozen. If so, a *movable* request, one that can be repeated
+                       at another endpoint, is given up
+    a copy             a *hedged* request stays open, and is also sent to another node. It has no idle timeout
+
+A response passes through three states: awaited, `_head_received`, and `_done`. A caller that wants the `_whole`
+response is woken at the last, and the reader of a stream at the second.
+"""
 
 import asyncio
 import math
@@ -14,9 +27,9 @@ from typing import Final, cast
 import httptools
 
 from kvstore import limits
+from kvstore.client._http.interface import AttemptFailed, Broken, Frozen, Hedge, NotSent, Reply, Request, TimedOut
 from kvstore.client._http.reasons import os_reason, tls_reason
 from kvstore.client._http.trace_context import with_trace_context
-from kvstore.client.transport import AttemptFailed, Broken, Frozen, Hedge, NotSent, Reply, Request, TimedOut
 from kvstore.tls.reasons import is_rejection
 
 # A node older than 0.16 sends no KV-Node. The ids that it gives to requests begin with a stem that identifies it.
@@ -25,15 +38,15 @@ _NO_LINGER: Final = struct.pack("ii", 1, 0)  # SO_LINGER on, for 0 seconds: clos
 
 
 class Contact:
-    """What the connections to one endpoint know about it together. The rules named here are those of pool.py."""
+    """What the connections to one endpoint know about it together."""
 
     def __init__(self) -> None:
         self.received_at = float("-inf")  # when it last sent anything
         self.response_s = 0.0  # how long its last response took; at first, how long connecting took
         self.last_stream: Connection | None = None  # the stream that was closed last
-        self.probing = False  # whether a probe is checking if its node is frozen (rule 6)
+        self.probing = False  # whether a probe is checking if its node is frozen
 
-        # The search for another node behind it (rule 10).
+        # The endpoint may be a load balancer. The pool then searches for another node behind it, on new connections.
         self.searches: list[Connection] = []  # the connections whose probes are unanswered, oldest first
         self.searched_at = -math.inf
         self.nodes: set[str] = set()  # the nodes that recent searches have found; "" stands for a silent one

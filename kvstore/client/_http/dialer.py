@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from kvstore import limits
 from kvstore.client._http.connection import Connection, PlainConnection
+from kvstore.client._http.interface import NotSent
 from kvstore.client._http.reasons import distrust_reason, os_reason, tls_reason
 from kvstore.client._http.resolver import Resolver
-from kvstore.client.transport import NotSent
 from kvstore.tls.expiry import explain_server
 from kvstore.tls.reasons import EXPIRED, reason_of
 

@@ -14,7 +14,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
-from kvstore.client.transport import NotSent, QueueTimedOut
+from kvstore.client._http.interface import NotSent, QueueTimedOut
 
 CLIENT_DIALS_MAX: Final = 8  # connection attempts in flight, for each endpoint
 

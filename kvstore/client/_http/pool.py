@@ -40,9 +40,7 @@ from kvstore.client._http.binding import LoopBinding, WrongLoop
 from kvstore.client._http.connection import Connection, Contact
 from kvstore.client._http.dialer import Dialer
 from kvstore.client._http.dials import DialQueue
-from kvstore.client._http.lineage import PREDECESSOR, LastRestore, header_ms
-from kvstore.client._http.resolver import ADDRESS_IDLE_S_MAX
-from kvstore.client.transport import (
+from kvstore.client._http.interface import (
     CANNOT_SERVE,
     SUSPICIOUS_SILENCE_S,
     AttemptFailed,
@@ -55,6 +53,8 @@ from kvstore.client.transport import (
     TimedOut,
     node_name,
 )
+from kvstore.client._http.lineage import PREDECESSOR, LastRestore, header_ms
+from kvstore.client._http.resolver import ADDRESS_IDLE_S_MAX
 from kvstore.tls.certificates import ClientContext, Tls
 from kvstore.util.tasks import Tasks
 

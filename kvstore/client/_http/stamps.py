@@ -7,16 +7,12 @@ A stamp with a sequence names a pending write at level ONE. The last one of each
 request at QUORUM waits for it at any node. It stays there until the KV-Pending of a response omits it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore import limits
-
-if TYPE_CHECKING:  # that module imports this one
-    from kvstore.client.transport import Reply, Request, Stream, Transport
+from kvstore.client._http.interface import Reply, Request, Stream, Transport
 
 _HEADER: Final = "KV-Stamp"
 _PENDING_HEADER: Final = "KV-Pending"
