@@ -311,8 +311,8 @@ def _print_summary(lines: Iterable[str], out: Path | None) -> None:
 
 
 def _simulate(planned: "list[Trial]", results: "Results", jobs: int, budget_s: float) -> None:
+    from kvjepsen.odds.scheduler import remaining_trials
     from kvjepsen.odds.simulated import run_simulated_trials
-    from kvjepsen.odds.trials import remaining_trials
 
     with Progress("simulated", len(remaining_trials(planned, results)), unit="trials") as progress:
         run_simulated_trials(planned, results, jobs=jobs, budget_s=budget_s, each=progress.advance)
@@ -323,7 +323,7 @@ async def _run_real(
 ) -> None:
     """Run the trials on real clusters, then time `failovers` failovers in what is left of the budget."""
     from kvjepsen.odds.clusters import measure_failover, real_cluster_factory
-    from kvjepsen.odds.trials import remaining_trials, run_trials
+    from kvjepsen.odds.scheduler import remaining_trials, run_trials
 
     deadline = time.monotonic() + budget_s
     open_cluster = real_cluster_factory(results.fault, output.message, results.mutant)
@@ -401,7 +401,7 @@ def _build_document(
     planned: "list[Trial]", results: "Results", layouts: "list[Layout]", ps: list[float], seconds: float
 ) -> dict[str, Any]:
     from kvjepsen.odds.clusters import summarize_failover
-    from kvjepsen.odds.trials import remaining_trials
+    from kvjepsen.odds.scheduler import remaining_trials
     from kvjepsen.odds.verdict import build_document, evaluate
 
     unreached = remaining_trials(planned, results)

@@ -1,6 +1,6 @@
 """Durability checker: acknowledged writes must appear in the final reads.
 
-It uses the ledger of acknowledged writes in `run/ledger.py`, which assumes one writer per key. A history has concurrent
+It uses the ledger of acknowledged writes in `run/ledger/`, which assumes one writer per key. A history has concurrent
 writers, so its writes are added to the ledger after the run, sorted by revision.
 """
 

@@ -19,13 +19,14 @@ from kvjepsen.failover import Failover
 from kvjepsen.nemesis.fault import FaultContext, Injection, ToggleFault
 from kvjepsen.nemesis.network import Isolate
 from kvjepsen.nemesis.processes import Kill, Pause
+from kvjepsen.odds.health import Health, assess_health
 from kvjepsen.odds.in_flight import WRITES_MAX
 from kvjepsen.odds.kinds import SETTING_NAME, Request
 from kvjepsen.odds.over_time import REAL_PROBES, OverTimeRecord, run_over_time
 from kvjepsen.odds.plan import FailureModel, NodeFailure, Trial
 from kvjepsen.odds.protocols import SENDERS, request_once
 from kvjepsen.odds.results import Observation, Results
-from kvjepsen.odds.trials import HEALTHY_S_MAX, Health, NoResponse, assess_health, run_trial, wait_healthy
+from kvjepsen.odds.trials import HEALTHY_S_MAX, NoResponse, run_trial, wait_healthy
 from kvjepsen.odds.write import CONNECTION_REFUSED, NO_RESPONSE, Attempt
 from kvjepsen.programs import mutant_server
 from kvjepsen.run.connection import Connection, HttpResponse

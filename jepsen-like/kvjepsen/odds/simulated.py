@@ -13,12 +13,14 @@ from typing import Final, TypeVar
 
 from kvjepsen.mutants import Patch
 from kvjepsen.mutants.odds import MUTANTS
+from kvjepsen.odds.health import Health, assess_health
 from kvjepsen.odds.in_flight import WRITES_MAX, describe
 from kvjepsen.odds.kinds import READ, SETTING_NAME, TTL_S, Request, kind_of, setting_value
 from kvjepsen.odds.over_time import SIMULATED_PROBES, OverTimeRecord, ProbeSettings, run_over_time
 from kvjepsen.odds.plan import FailureModel, NodeFailure, Trial, node_names
 from kvjepsen.odds.results import Observation, Results
-from kvjepsen.odds.trials import Health, NoResponse, assess_health, remaining_trials, run_trial, wait_healthy
+from kvjepsen.odds.scheduler import remaining_trials
+from kvjepsen.odds.trials import NoResponse, run_trial, wait_healthy
 from kvjepsen.odds.write import ATTEMPT_ERRORS, Attempt, failed_attempt
 from kvjepsen.run.setup import SetupFailed, setting_up
 from kvjepsen.simulator.campaigns import deferred_gc, map_in_processes

@@ -1,228 +1,46 @@
-"""Runs availability trials on any cluster, within a time budget.
+"""One availability trial: with these nodes down, which levels still acknowledge a write?
 
-`run_trials` spreads a plan over several clusters. `run_trial` performs one trial, and `assess_health` says whether a
-cluster is ready for the next.
+The formulas predict the answer, and `run_trial` observes it, on a real cluster (clusters.py) or a simulated one
+(simulated.py). scheduler.py runs a whole plan of trials. The steps of one are:
+
+1. Wait until the cluster is healthy, and move the leader into or out of the nodes that will fail.
+2. Fail those nodes while writes are in flight at the others, and wait a fixed time for the cluster to settle.
+3. Write once at each level, and send each other kind of request.
+4. Restore the nodes, and verify that acknowledged writes are present and refused ones absent.
+
+The settling time depends only on the election timeout, not on whether writes succeed. The leader notices that it has
+lost its majority within one timeout, an election ends within another, and SETTLE_ELECTIONS adds half of a third.
+
+The writes at ALL and QUORUM go first, concurrently, since they do not wait for each other. The write at ONE follows.
+An earlier write at ONE could delay a write at ALL, which waits until every voter has applied its pending writes. The
+reverse cannot happen, because a write at ONE needs only its node's disk.
 """
 
 import asyncio
 import random
-from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, Protocol, TypeVar
 
-from kvcluster.supervisor import NotReady, PortTaken
+from kvcluster.supervisor import NotReady
+from kvjepsen.odds.health import Health, assess_health  # noqa: F401 - released in this module
 from kvjepsen.odds.in_flight import InFlightWrites
 from kvjepsen.odds.kinds import READ, SETTING, KindSender, kind_key, kind_of, setting_value, try_each_kind
 from kvjepsen.odds.plan import NodeFailure, Trial
-from kvjepsen.odds.results import Observation, Results
+from kvjepsen.odds.results import Observation
+from kvjepsen.odds.scheduler import (
+    PROBLEMS_MAX,  # noqa: F401 - these were released in this module
+    RunnerFactory,  # noqa: F401
+    TrialFailed,  # noqa: F401
+    TrialRunner,  # noqa: F401
+    remaining_trials,  # noqa: F401
+    run_trials,  # noqa: F401
+)
 from kvjepsen.odds.write import Attempt, WriteOutcome, write_with_retries
 from kvjepsen.run.setup import SetupFailed
-from kvstore.errors import LocalError
-from kvstore.model.results import ClusterView
-from kvstore.util.plurals import plural
 from kvstore.util.tasks import Tasks
 
 _T = TypeVar("_T")
-
-# Runs a plan of trials on several clusters in parallel, within a time budget, resuming where the last run stopped.
-#
-# A runner is a real or simulated cluster that trials run on. Each worker keeps its runner while there are trials for
-# that cluster size. If a trial cannot be run, it is reported but not counted, and its runner is discarded. Trials still
-# running when the budget expires are abandoned and listed as not reached.
-#
-# Only the first trial on a cluster can show that the first use of a feature needs more than a majority. So each cluster
-# starts with a trial in which a minority fails, if one is left.
-
-
-class TrialRunner(Protocol):
-    """Runs trials one at a time."""
-
-    async def run_trial(self, trial: Trial) -> Observation:
-        """Run one trial. Raises LocalError if it cannot be run, or if the failed nodes do not recover."""
-        ...
-
-
-PROBLEMS_MAX: Final = 5  # a worker gives up once this many trials of the run have broken their cluster
-_SETUP_FAILURES_MAX: Final = 2  # after this many, a cluster size is given up
-
-
-class TrialFailed(LocalError):
-    """A cluster broke during a trial, or did not recover after it."""
-
-    exit_code = 1
-
-
-RunnerFactory = Callable[[int], AbstractAsyncContextManager[TrialRunner]]
-"""Opens a runner with the given number of nodes, and cleans it up on exit. Raises SetupFailed."""
-
-
-async def run_trials(
-    plan: Sequence[Trial],
-    results: Results,
-    open_runner: RunnerFactory,
-    *,
-    jobs: int,
-    budget_s: float,
-    each: Callable[[Observation], None] = lambda observation: None,
-) -> None:
-    """Run the trials of `plan` that are not yet in `results`, `jobs` at a time. `each` gets every observation."""
-    queue = _TrialQueue(plan, results, each)
-    until = asyncio.get_running_loop().time() + budget_s
-    await asyncio.gather(*(_run_trial_worker(queue, open_runner, results, until) for _ in range(jobs)))
-
-    # A failed set-up no longer matters if another cluster of that size has run the trials.
-    unfinished_sizes = {trial.n for trial in remaining_trials(plan, results)}
-    for n, reasons in sorted(queue.setup_failures.items()):
-        if n in unfinished_sizes:
-            results.setup_failures.append(reasons[-1])
-
-
-def remaining_trials(plan: Sequence[Trial], results: Results) -> list[Trial]:
-    """Return the trials of `plan` that no run has completed yet."""
-    done = results.done
-    return [trial for trial in plan if trial.id not in done]
-
-
-class _TrialQueue:
-    """The remaining trials, by cluster size."""
-
-    def __init__(self, plan: Sequence[Trial], results: Results, on_result: Callable[[Observation], None]) -> None:
-        self.setup_failures: dict[int, list[str]] = {}
-        self._waiting: dict[int, deque[Trial]] = {}
-        self._workers: Counter[int] = Counter()
-        self._results = results
-        self._on_result = on_result
-
-        for trial in remaining_trials(plan, results):
-            self._waiting.setdefault(trial.n, deque()).append(trial)
-
-    def assign_size(self) -> int | None:
-        """Choose the cluster size that most needs another worker, and return it; None if no trial is left.
-
-        The worker calls `release_size` when it has finished with that size.
-        """
-        remaining = {
-            n: trials
-            for n, trials in self._waiting.items()
-            if trials and len(self.setup_failures.get(n, ())) < _SETUP_FAILURES_MAX
-        }
-        if not remaining:
-            return None
-
-        def work_per_worker(n: int) -> float:
-            work = n * len(remaining[n])  # trials with more nodes take longer
-            return work / (self._workers[n] + 1)  # including the worker that asks
-
-        chosen = max(remaining, key=work_per_worker)
-        self._workers[chosen] += 1
-        return chosen
-
-    def release_size(self, n: int) -> None:
-        self._workers[n] -= 1
-
-    def next(self, n: int, *, new_cluster: bool) -> Trial | None:
-        """Take the next trial with `n` nodes. A new cluster gets one in which a minority fails, if one is left."""
-        waiting = self._waiting[n]
-        if new_cluster:
-            for trial in waiting:
-                if trial.fails_minority:
-                    waiting.remove(trial)
-                    return trial
-        return waiting.popleft() if waiting else None
-
-    def done(self, observation: Observation) -> None:
-        self._results.add(observation)
-        self._on_result(observation)
-
-
-async def _run_trial_worker(queue: _TrialQueue, open_runner: RunnerFactory, results: Results, until: float) -> None:
-    loop = asyncio.get_running_loop()
-    problems_before = len(results.problems)
-    while loop.time() < until:
-        n = queue.assign_size()
-        if n is None:
-            return
-
-        try:
-            async with open_runner(n) as runner:
-                await _run_queued_trials(runner, n, queue, until)
-        except TimeoutError:
-            return  # the budget has expired
-        except SetupFailed as error:
-            queue.setup_failures.setdefault(n, []).append(str(error))
-        except TrialFailed as error:
-            results.add_problem(str(error))
-            if len(results.problems) - problems_before >= PROBLEMS_MAX:
-                return
-        finally:
-            queue.release_size(n)
-
-
-async def _run_queued_trials(runner: TrialRunner, n: int, queue: _TrialQueue, until: float) -> None:
-    new_cluster = True
-    while asyncio.get_running_loop().time() < until:
-        trial = queue.next(n, new_cluster=new_cluster)
-        if trial is None:
-            return
-
-        async with asyncio.timeout_at(until):
-            try:
-                observation = await runner.run_trial(trial)
-            except (SetupFailed, PortTaken) as error:
-                # Another program can take the port of a killed node, which is no fault of the store.
-                raise SetupFailed(f"{trial.id}: {error}") from error
-            except LocalError as error:
-                raise TrialFailed(f"{trial.id}: {error}") from error
-        queue.done(observation)
-        new_cluster = False
-
-
-# Cluster health: all nodes agree on one leader, reach all voters, and have applied everything. Pure.
-
-
-class Health(NamedTuple):
-    """A cluster's health. If it is healthy, `leader` is set. Otherwise `leader` is None, and `why` gives the reason."""
-
-    leader: str | None
-    why: str = ""
-
-
-def assess_health(views: Sequence[ClusterView | None]) -> Health:
-    """Assess health from the nodes' cluster views. None stands for a node that did not respond."""
-    answers = [view for view in views if view is not None]
-    silent_count = len(views) - len(answers)
-    if silent_count or not answers:
-        return Health(None, f"{plural(silent_count, 'node does', 'nodes do')} not answer")
-
-    leaders = {(view.leader, view.term) for view in answers}
-    leader = answers[0].leader
-    if len(leaders) > 1 or leader is None:
-        return Health(None, f"the nodes name {sorted(str(name) for name, _ in leaders)} as leaders")
-
-    commit_index = max(view.commit_index for view in answers)
-    for view in answers:
-        for member in view.members:
-            if not (member.voter and member.reachable):
-                return Health(None, f"{view.node} does not reach {member.name} as a voter")
-            if (member.applied_index or 0) < commit_index or member.intents_pending:
-                return Health(None, f"{member.name} has not caught up")
-    return Health(leader)
-
-
-# One trial, on a real cluster (clusters.py) or a simulated one (simulated.py).
-#
-# The steps: wait until all voters are healthy and caught up, move the leader into or out of the subset, fail the
-# subset while writes are in flight at the others, wait a fixed time to settle, write once per level, send each other
-# kind of request, restore the nodes, and verify the writes.
-#
-# The settling time depends only on the election timeout, not on whether writes succeed. The leader notices that it has
-# lost its majority within one timeout, an election ends within another, and SETTLE_ELECTIONS adds half of a third.
-#
-# The writes at ALL and QUORUM go first, concurrently, since they do not wait for each other. The write at ONE follows.
-# An earlier write at ONE could delay a write at ALL, which waits until every voter has applied its pending writes. The
-# reverse cannot happen, because a write at ONE needs only its node's disk.
 
 SETTLE_ELECTIONS: Final = 2.5
 HEALTHY_S_MAX: Final = 30.0

@@ -20,11 +20,14 @@ from kvjepsen.simulator.odd_requests.workload import RequestsWorkload
 from kvjepsen.simulator.redis.client import Failure
 from kvstore.client.transport import Reply
 
-_PASSWORD: Final = KINDS["password"][0][0]
+_VALID_VALUES: Final = {kind: valid for kind, (valid, _odd) in KINDS.items()}
+_PASSWORD: Final = _VALID_VALUES["password"][0]
 _USERS: Final = ("root",) * 4 + ("tenant",) * 3 + ("app",)  # random requests create and change "app"
 _PRIVATE: Final = b"private"
 _SECRET: Final = b"top secret"
-_TENANT_KEYS: Final = {kind: (*KINDS[kind][0], "private") for kind in ("key", "list", "hash", "set", "zset", "stream")}
+_TENANT_KEYS: Final = {
+    kind: (*_VALID_VALUES[kind], "private") for kind in ("key", "list", "hash", "set", "zset", "stream")
+}
 _KEYS: Final = {key.encode() for keys in _TENANT_KEYS.values() for key in keys}
 _KEY_ROUTES: Final = re.compile(r"/v1/(kv|keys|dump|streams|watch)|/v3/(kv/(put|range|deleterange)|watch)")
 _LOCAL: Final = re.compile(r'level=one|/watch|"serializable": true|KV\.LEVEL')
@@ -112,26 +115,44 @@ class AuthWorkload(RequestsWorkload):
         is_behind = store is None or "tenant" not in store.auth.users or bool(store.auth.users["tenant"].roles)
         request, response = await self._send_random(node, token, **_TENANT_KEYS)
 
-        if isinstance(request, HttpRequest):
-            is_served = response is not None and _is_served(request, response)
-            must_be_refused = _is_forbidden(request) if token else not _is_login(request)
-            is_breach = is_served and must_be_refused
-            used_keys = is_served and _uses_keys(request)
-            response = response and response.body
-        else:
-            words = {word for command in _executed(request, response) for word in command}
-            used_private_key = _PRIVATE in words and (b"SELECT", b"1") not in request  # it is in database 0
-            is_breach = used_private_key if token else bool(words)
-            used_keys = bool(words & _KEYS)
+        content = response.body if isinstance(response, Reply) else response
+        exchange = f"at {node}: {request!r:.500} gave {content!r:.900}"
 
-        if is_revoked and used_keys and not Excuse.OLD_ROLE.covers(is_behind and _LOCAL.search(repr(request))):
-            raise Violation(f"a revoked role was honoured at {node}: {request!r:.500} gave {response!r:.900}")
+        used_revoked_role = is_revoked and _has_used_keys(request, response)
+        if used_revoked_role and not Excuse.OLD_ROLE.covers(is_behind and _LOCAL.search(repr(request))):
+            raise Violation(f"a revoked role was honoured {exchange}")
+
         self.counts["restricted_requests"] += 1
-        if is_breach or _contains(repr(response).encode(), _SECRET):
-            raise Violation(f"a permission was exceeded by {user} at {node}: {request!r:.500} gave {response!r:.900}")
+        is_breach = _has_exceeded_role(request, response) if token else _has_bypassed_login(request, response)
+        if is_breach or _contains(repr(content).encode(), _SECRET):
+            raise Violation(f"a permission was exceeded by {user} {exchange}")
 
 
-def _is_served(request: HttpRequest, reply: Reply) -> bool:
+def _has_bypassed_login(request: HttpRequest | Pipeline, response: Any) -> bool:
+    """Whether a request without credentials has broken rule 1."""
+    if isinstance(request, HttpRequest):
+        return _is_served(request, response) and not _is_login(request)
+    return bool(_executed_words(request, response))
+
+
+def _has_exceeded_role(request: HttpRequest | Pipeline, response: Any) -> bool:
+    """Whether a request of the tenant has broken rule 2."""
+    if isinstance(request, HttpRequest):
+        return _is_served(request, response) and _is_forbidden(request)
+    # The private key is in database 0.
+    return _PRIVATE in _executed_words(request, response) and (b"SELECT", b"1") not in request
+
+
+def _has_used_keys(request: HttpRequest | Pipeline, response: Any) -> bool:
+    """Whether a request has used any key, which breaks rule 3 once the role is revoked."""
+    if isinstance(request, HttpRequest):
+        return _is_served(request, response) and _uses_keys(request)
+    return bool(_executed_words(request, response) & _KEYS)
+
+
+def _is_served(request: HttpRequest, reply: Reply | None) -> bool:
+    if reply is None:
+        return False
     if request.route == "POST /v3/watch":  # as in etcd, its refusal is a message of the stream
         return b'"events"' in reply.body
     return reply.status < 300
@@ -151,6 +172,10 @@ def _is_forbidden(request: HttpRequest) -> bool:
     if request.route == "POST /v1/batch":  # it is checked operation by operation
         return False
     return request.permission == "admin" or _contains(request.target.encode() + request.body, _PRIVATE)
+
+
+def _executed_words(pipeline: Pipeline, replies: list[Any]) -> set[bytes]:
+    return {word for command in _executed(pipeline, replies) for word in command}
 
 
 def _executed(pipeline: Pipeline, replies: list[Any]) -> Pipeline:
