@@ -68,16 +68,24 @@ COMMANDS: Final[dict[str, Entry]] = {
 }
 
 # Commands that make a change and exit. Their exit code says whether the change happened, even if the output fails.
-CHANGES: Final = frozenset(
-    """put, delete, txn, lease grant, lease revoke, member add, member recover, member remove, member transfer,
-    member unfence,
-    settings set, import, snapshot restore, compact, auth disable, auth enable, auth rotate, user add, user delete,
-    user grant, user passwd, user revoke, role add, role delete, role grant, role revoke, cert ca, cert client,
-    cert node, keyring add, keyring move, cluster down, cluster heal, cluster kill, cluster partition, cluster pause,
-    cluster restart, cluster resume, cluster up, cluster init, cluster install, cluster add, cluster remove,
-    cluster replace, cluster renew, cluster set, cluster restore, user admit, agent remove, agent drain,
-    agent undrain, restart, stop, start,
-    service register, service deregister, service maintenance, deploy new, deploy remove, deploy rollback, scale,
-    config set, config unset, config trust, config rollback, events publish, events limit, events replay,
-    events webhook add, events webhook remove, schedule add, schedule remove""".replace("\n   ", "").split(", ")
-)
+CHANGES: Final = frozenset({
+    "compact", "delete", "import", "put", "restart", "scale", "start", "stop", "txn",
+    "agent drain", "agent remove", "agent undrain",
+    "auth disable", "auth enable", "auth rotate",
+    "cert ca", "cert client", "cert node",
+    "cluster add", "cluster down", "cluster heal", "cluster init", "cluster install", "cluster kill",
+    "cluster partition", "cluster pause", "cluster remove", "cluster renew", "cluster replace", "cluster restart",
+    "cluster restore", "cluster resume", "cluster set", "cluster up",
+    "config rollback", "config set", "config trust", "config unset",
+    "deploy new", "deploy remove", "deploy rollback",
+    "events limit", "events publish", "events replay", "events webhook add", "events webhook remove",
+    "keyring add", "keyring move",
+    "lease grant", "lease revoke",
+    "member add", "member recover", "member remove", "member transfer", "member unfence",
+    "role add", "role delete", "role grant", "role revoke",
+    "schedule add", "schedule remove",
+    "service deregister", "service maintenance", "service register",
+    "settings set",
+    "snapshot restore",
+    "user add", "user admit", "user delete", "user grant", "user passwd", "user revoke",
+})  # fmt: skip

@@ -85,7 +85,7 @@ def _show(document: dict[str, Any], mode: Mode) -> None:
         return
     output.write_line(_head(document))
     output.write_rows(_columns(document), _rows(document), mode)
-    for line in _alarms(document):
+    for line in _notes(document):
         output.write_line(line)
 
 
@@ -111,7 +111,7 @@ async def _picture(client: "AsyncClient") -> "Text":
     except (KvError, LocalError) as error:
         lines = advice(settings().endpoints) if isinstance(error, CannotConnect) else []
         return Text("\n".join([explain(error), *lines]), style="red")
-    return Text("\n".join([_head(document), *output.aligned(_columns(document), _rows(document)), *_alarms(document)]))
+    return Text("\n".join([_head(document), *output.aligned(_columns(document), _rows(document)), *_notes(document)]))
 
 
 def _head(document: dict[str, Any]) -> str:
@@ -131,8 +131,8 @@ def _rows(document: dict[str, Any]) -> list[list[str]]:
     return [_row(member)[:width] for member in document.get("members", [])]
 
 
-def _alarms(document: dict[str, Any]) -> list[str]:
-    """The lines below the table: problems of members, holds of the feature level, and alarms."""
+def _notes(document: dict[str, Any]) -> list[str]:
+    """The lines below the table: problems of members, long round trips, holds of the feature level, and alarms."""
     lines = []
     for member in document.get("members", []):
         if member.get("refusal"):

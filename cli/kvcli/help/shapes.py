@@ -13,6 +13,12 @@ _INSTANCE: Final = (
 _DEPLOYMENT: Final = (
     "release, version, status, created_at_ms, updated_at_ms, reason, log: [], deployed_by, change, skipped: {}"
 )
+_CLUSTER: Final = (
+    "{cluster_id, node, leader, term, commit_index, revision, members: [{name, role, voter, reachable, "
+    "http, peer, match_index, applied_index, intents_pending, digest: {index, value}, refusal, "
+    "catch_up, priority, ready, not_ready, feature_level_known, feature_level_max, round_trip_ms, writable}], "
+    "alarms: [], feature_level}"
+)
 _BACKUP: Final = (
     "{file, bytes, revision, compacted, keys, leases, digest, index, term, last_write, members: [], collections, "
     "streams}"
@@ -44,12 +50,7 @@ SHAPES: Final[dict[str, str]] = {
     "lease keep-alive": "{id, ttl_seconds}",
     "lease revoke": "{id, deleted}",
     "jobs": "{queues: [{database, library, queue, waiting, running, scheduled, failed}], truncated}",
-    "status": (
-        "{cluster_id, node, leader, term, commit_index, revision, members: [{name, role, voter, reachable, "
-        "http, peer, match_index, applied_index, intents_pending, digest: {index, value}, refusal, "
-        "catch_up, priority, ready, not_ready, feature_level_known, feature_level_max, round_trip_ms, writable}], "
-        "alarms: [], feature_level}"
-    ),
+    "status": _CLUSTER,
     "top": (
         "{leader, term, revision, commit_index, keys, leader_changes, seconds, nodes: [{name, role, reachable, "
         "applied_index, lag, pending, requests_hz, errors_hz, sync_p99_s, connections, watches, memory_bytes, "
@@ -59,12 +60,7 @@ SHAPES: Final[dict[str, str]] = {
     "doctor": (
         "{fine, exit_code, summary, checks: [{name, verdict, seen}], findings: [{check, severity, code, detail, todo}]}"
     ),
-    "member list": (
-        "{cluster_id, node, leader, term, commit_index, revision, members: [{name, role, voter, reachable, "
-        "http, peer, match_index, applied_index, intents_pending, digest: {index, value}, refusal, "
-        "catch_up, priority, ready, not_ready, feature_level_known, feature_level_max, round_trip_ms, writable}], "
-        "alarms: [], feature_level}"
-    ),
+    "member list": _CLUSTER,
     "member add": "{name, peer}",
     "member remove": "{name, lost_writes}",
     "settings list": "{feature_level, settings: {NAME: {value, min, max, unit}}}",

@@ -1,4 +1,4 @@
-"""The metrics of an agent. `kvstore.telemetry.metrics` lists them, with the meaning of each."""
+"""The metrics of an agent. `kvstore.telemetry.metric_table` lists them, with the meaning of each."""
 
 from collections import Counter
 from collections.abc import Callable

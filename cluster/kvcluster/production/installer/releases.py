@@ -5,7 +5,8 @@ running node, and a rollback needs no package index.
     /opt/kvstore/bin/kv           a link into the current release
     /opt/kvstore/previous/        see `Node.previous_software_file`
 
-Installers of 0.11 made /opt/kvstore itself the environment. It becomes a release at the first upgrade.
+A host may still have the *flat layout* of 0.11: /opt/kvstore itself is the environment and holds `bundle-wheel`, and
+`bin/kv` is no link. It counts as the current release, and gets a folder in releases/ at the first upgrade.
 """
 
 import base64
@@ -57,17 +58,16 @@ class Releases:
 
     def current(self) -> str:
         """The stamp of the current release; empty without one."""
-        # With 0.11 `kv` is no link, so this reads the stamp in /opt/kvstore itself.
         return read_text(self.kv.resolve().parents[1] / _STAMP_FILE)
 
     def has(self, stamp: str) -> bool:
         """Whether this release is installed, and its interpreter still exists."""
-        # The current release may be that of 0.11, which has no folder in releases/.
+        # In the flat layout, the current release has no folder in releases/.
         is_complete = stamp == self.current() or (self._folder(stamp) / _STAMP_FILE).exists()
         return is_complete and (self._environment(stamp) / "bin/python").exists()
 
     def command(self, stamp: str) -> Path:
-        """The `kv` of an installed release. For the current one it is `self.kv`, which 0.11 has too."""
+        """The `kv` of an installed release."""
         return self.kv if stamp == self.current() else self._folder(stamp) / "bin/kv"
 
     def install(self, bundle: Bundle, report: Report) -> None:
@@ -88,7 +88,7 @@ class Releases:
         if current == stamp:
             return
 
-        if current and not self.kv.is_symlink():  # the environment of 0.11; its script works from any folder
+        if current and not self.kv.is_symlink():  # the flat layout; its script works from any folder
             create_folder(self._folder(current) / "bin")
             write_text(self._folder(current) / "bin/kv", read_text(self.kv), 0o755)
             write_text(self._folder(current) / _STAMP_FILE, current)
@@ -99,7 +99,7 @@ class Releases:
         link.symlink_to(self._folder(stamp) / "bin/kv")
         link.replace(self.kv)
         sync_folder(self.kv.parent)
-        # Otherwise a bundle of 0.11 would take its software for the current one.
+        # Otherwise an installer of the flat layout would take its software for the current one.
         (self.path / _STAMP_FILE).unlink(missing_ok=True)
 
     def prune(self, *keep: str) -> None:
@@ -127,7 +127,7 @@ class Releases:
 
     def _environment(self, stamp: str) -> Path:
         folder = self._folder(stamp)
-        return folder if (folder / "pyvenv.cfg").exists() else self.path  # the latter is that of 0.11
+        return folder if (folder / "pyvenv.cfg").exists() else self.path  # the latter is the flat layout
 
     def _folder(self, stamp: str) -> Path:
         return self.path / "releases" / hashlib.sha256(stamp.encode()).hexdigest()[:12]
