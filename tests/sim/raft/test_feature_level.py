@@ -10,7 +10,7 @@ from kvstore.model.auth import USER_ADD
 from kvstore.model.features import DEADLINES, LEVEL, STREAMS
 from kvstore.model.streams import pack_fields
 from kvstore.node.node import Node
-from kvstore.raft.elections import UNREACHABLE_AFTER_S
+from kvstore.raft.first_election import UNREACHABLE_AFTER_S
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SIM_SETTINGS, silence_logs
 from kvstore.transport.interfaces import Peer

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from kvcli.commands.status import _alarms, _fetch_status
+from kvcli.commands.status import _fetch_status, _notes
 from kvcli.connection.credentials import Credentials
 from kvcli.connection.settings import Settings
 from kvcli.help.cluster_diagnosis import describe, diagnose, diagnosis_of
@@ -154,7 +154,7 @@ async def test_status_ignores_the_stale_view_of_a_removed_member(
 
 def test_kv_status_says_why_a_member_is_not_reached() -> None:
     document = cluster_body(view("n1", leader="n1", up="n1 n2"))
-    assert _alarms(document) == []
+    assert _notes(document) == []
 
     document["members"][2]["refusal"] = "this is another data directory"
-    assert _alarms(document) == ["n3 is running but cannot be reached: this is another data directory"]
+    assert _notes(document) == ["n3 is running but cannot be reached: this is another data directory"]

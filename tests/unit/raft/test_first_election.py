@@ -3,7 +3,7 @@
 import random
 
 from kvstore.node.base.directory import Bootstrap, DataDirectory, open_directory
-from kvstore.raft.elections import UNREACHABLE_AFTER_S, FirstElection
+from kvstore.raft.first_election import UNREACHABLE_AFTER_S, FirstElection
 from kvstore.testing import SimDisk
 from kvstore.transport import messages as wire
 from kvstore.transport.interfaces import Peer

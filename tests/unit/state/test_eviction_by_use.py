@@ -267,7 +267,7 @@ def test_member_that_keeps_loading_snapshots_evicts_the_same_keys(monkeypatch, e
             usage = machine.database_usage()[2]
             assert len(index.evictable) + len(index.spared) == len(set(stored(machine)))
             assert usage.size < usage.bytes_max or len(index.evictable) <= 1
-            unevictable = index.spared_bytes + eviction_policies.INDEX_BYTES * len(index.unpinned_locks)
+            unevictable = index.spared_bytes + eviction_policies.INDEX_BYTES * len(index.pending_pins)
             assert len(index.evictable) or unevictable == usage.size
 
     assert machine.deadlines.evicted_total > entries // 10

@@ -59,7 +59,7 @@ def test_snapshot_delays_writes_only_beyond_the_allowed_lag(excess_bytes, delays
     journal = Mock(segment_bytes=100, bytes_since=lambda _index: 100 * limits.SNAPSHOT_LAG_SEGMENTS_MAX + excess_bytes)
     pacing = SnapshotPacing(Mock(), journal, Mock())
     with pacing.running():
-        assert pacing.delays_writes() is delays
+        assert pacing.delay_writes_if_behind() is delays
 
 
 @on_virtual_time

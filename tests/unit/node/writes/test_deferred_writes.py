@@ -178,13 +178,13 @@ async def test_failed_write_of_a_leader_cannot_expire_as_well(node, error, forwa
     node.context.engine.leads = True
     request = node.submit(PUT)
     bucket = request.deadline_bucket
-    assert not request.ended
+    assert not request.detached
 
     node.context.engine.leads = False
     node.writes.on_failed(request, error)
     await node.finish()
 
-    assert (bucket, request.ended, len(request.results)) == ({}, True, 1)
+    assert (bucket, request.detached, len(request.results)) == ({}, True, 1)
     assert len(node.groups) == len(request.ops) == forwarded  # a refused request keeps no values
 
 
