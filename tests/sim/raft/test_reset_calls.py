@@ -187,3 +187,28 @@ def test_refresh_of_the_counts_waits_for_a_redial(cluster):
     cluster.run(cluster.call(counter, lambda node: node.refresh_subscriber_counts()))
 
     assert counted_channels(cluster, counter) == {b"lock"}
+
+
+@pytest.mark.parametrize("was_reset", [False, True], ids=["first connection", "after a reset"])
+def test_failed_dials_hide_no_subscriber_of_a_member_that_is_still_connected(cluster, was_reset):
+    _, counter, holder = cluster.voters
+    set_subscribers(cluster, holder, [b"lock"], count=1)
+    if was_reset:
+        cluster.network.reset_dialed(holder, counter)
+    cluster.run_for(0.5)
+
+    cluster.network.block_dialing(counter, holder)
+    cluster.run_for(2.5)
+
+    assert counted_channels(cluster, counter) == {b"lock"}
+
+
+def test_subscribers_of_a_killed_member_are_dropped_at_once(cluster):
+    _, counter, holder = cluster.voters
+    set_subscribers(cluster, holder, [b"lock"], count=1)
+    cluster.run_for(0.5)
+
+    cluster.kill(holder)
+    cluster.run_for(10 * ROUND_TRIP_S)
+
+    assert counted_channels(cluster, counter) == set()
