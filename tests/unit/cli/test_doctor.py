@@ -213,6 +213,7 @@ class TestDataBound:
             pytest.param({}, "set data_bytes_max=819MiB ", id="a fifth of the smallest volume"),
             pytest.param({"kv_data_limit_bytes": GIB / 2}, "set data_bytes_max=512MiB ", id="raises no node's bound"),
             pytest.param({"kv_data_bytes": 0.8 * GIB}, "enlarge the volume", id="the data is too large already"),
+            pytest.param({"kv_data_bytes": 0.7 * GIB}, "enlarge the volume", id="the bound would raise an alarm"),
         ],
     )
     def test_small_volume_gets_advice_for_production_only(self, changes: dict[str, Any], todo: str) -> None:
@@ -225,6 +226,13 @@ class TestDataBound:
         assert "data_bytes_max (1.0 GiB)" in report.findings[0].detail
         assert report.findings[0].todo.startswith(todo)
         assert finding_codes(diagnose(*scrapes)) == []
+
+    def test_advice_keeps_the_history_from_filling_the_lower_bound(self) -> None:
+        scrapes = cluster({"n2": metrics(kv_disk_size_bytes=2 * GIB, kv_disk_free_bytes=2 * GIB)})
+
+        report = examine(Evidence(scrapes, now_s=NOW_S, production=True))
+
+        assert "history_bytes_max to at most 102MiB" in report.findings[0].todo
 
     @pytest.mark.parametrize(
         "changes",
