@@ -316,7 +316,8 @@ def main(directory: Path) -> None:
     except (KvError, LocalError, NotConverged, OSError) as error:
         problems = [f"did not finish: {error}"]
     except KeyboardInterrupt:
-        output.message(f"interrupted; the nodes keep running. Stop them: kv cluster down --purge --dir {directory}")
+        stop = f"kv cluster down --purge --dir {_path_from_here(cluster.topology.directory)}"
+        output.message(f"interrupted; the nodes keep running. Stop them: {stop}")
         sys.exit(Exit.INTERRUPTED)
 
     for problem in dict.fromkeys(problems):
