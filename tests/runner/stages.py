@@ -145,6 +145,7 @@ _CORE_INTEGRATION: Final = (
 _SERVER_MUTANTS: Final = "tests/e2e/harness/test_server_mutants.py"
 _SIMULATOR: Final = "tests/sim/harness"
 _ADMINISTRATION: Final = "tests/sim/raft/test_administration.py"
+_DEAD_LINKS: Final = "tests/sim/raft/test_dead_links.py"
 _CLIENT_FAULTS: Final = "tests/sim/client/test_client_faults.py"
 _SIMULATED_CLIENTS: Final = ("tests/sim/client", "tests/sim/fleet", "tests/sim/redis")
 _ODDS: Final = "tests/e2e/harness/test_odds.py"
@@ -192,7 +193,7 @@ def _wide_stages() -> list[Stage]:
 
 def _long_stages(commit: str) -> list[Stage]:
     other_e2e = _without(*(f"tests/e2e/{folder}" for folder in (*_OWN_LONG_STAGE, "harness")))
-    other_sim = _without(_SIMULATOR, _ADMINISTRATION, *_SIMULATED_CLIENTS)
+    other_sim = _without(_SIMULATOR, _ADMINISTRATION, _DEAD_LINKS, *_SIMULATED_CLIENTS)
     without_slowest = _without(*_HOSTS.values(), *_SLOWEST_SERVICES, _LIBRARIES, _UPGRADES)
     return [
         _perturbed_tests("core", commit, *_UNIT, *_CORE_INTEGRATION),
@@ -204,6 +205,7 @@ def _long_stages(commit: str) -> list[Stage]:
         _long_tests("simulated-clients", *_SIMULATED_CLIENTS, f"--ignore={_CLIENT_FAULTS}", processes=2),
         _long_tests("simulator", _SIMULATOR, processes=2),
         _long_tests("administration", _ADMINISTRATION, processes=2),
+        _long_tests("dead-links", _DEAD_LINKS, processes=2),
         _long_tests("integration", "tests/integration", "jepsen-like/regressions", "tests/e2e", *other_e2e),
         *(_long_tests(folder, f"tests/e2e/{folder}", *without_slowest) for folder in _OWN_LONG_STAGE),
         _long_tests("libraries", _LIBRARIES, processes=2),
