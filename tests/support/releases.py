@@ -29,6 +29,8 @@ RELEASE_0_16 = "7e3c205"
 """0.16.0: level 12."""
 RELEASE_0_17 = "6c9137f"
 """0.17.0: level 13."""
+RELEASE_0_18 = "12079e2"
+"""0.18.0: level 13."""
 
 
 def source_archive(commit: str) -> bytes:
