@@ -312,6 +312,7 @@ class Stepper:
         context.reserve_used = True
         context.discard_held_messages()  # they promise votes and entries that are not on disk
         self._inbox.clear()
+        self._follower.abort_snapshot()  # it cannot go on, and the journal needs the space of its file
 
         lead = self._roles.leadership
         if lead is not None and lead.peers:  # without peers, no other node could take over

@@ -329,3 +329,38 @@ def test_puts_in_flight_beyond_the_reserve_cause_no_stall(lab: Lab) -> None:
     lab.advance(2.0)
     assert len(leader.log) == 45 + 5
     assert all(node.log == leader.log for node in lab.nodes.values())
+
+
+def fill_disk_with_partial_snapshot(follower: LabNode, leader: LabNode) -> None:
+    """Begin the transfer of a snapshot that takes all free space, and never continue it."""
+    size = 10 * SEGMENT_BYTES
+    term = leader.member.term
+    follower.disk.fill(size + 100)
+    follower.receive_snapshot = lambda file: Mock(is_loaded=False, received_bytes=100, cancel=file.abort)
+
+    follower.member.peer_message(leader.name, wire.SnapshotChunk(term, 501, 5_000, term, 0, size, bytes(100)))
+    follower.run()
+    assert follower.disk.free_bytes("/") < SEGMENT_BYTES
+
+
+def test_abandoned_snapshot_transfer_gives_its_space_to_deletes(lab: Lab) -> None:
+    leader = lab.elect()
+    follower, other = other_nodes(lab, leader)
+    fill_disk_with_partial_snapshot(follower, leader)
+    other.disk.fill()
+    write(lab, 60)
+
+    assert write(lab, 40, DELETE) == [[DELETE]] * 40
+
+
+def test_abandoned_snapshot_transfer_gives_its_space_to_a_stalled_journal(lab: Lab) -> None:
+    leader = lab.elect()
+    follower = other_nodes(lab, leader)[0]
+    fill_disk_with_partial_snapshot(follower, leader)
+
+    for _ in range(8):  # more than the spare and the reserve hold
+        follower.journal.append(bytes(30_000), follower.journal.last_index + 1, leader.member.term)
+        lab.advance(0.2)
+    lab.advance(5.0)
+
+    assert not follower.member._context.stalled
