@@ -8,6 +8,12 @@ const AXIS_TIME = new Intl.DateTimeFormat([], { timeStyle: "medium", hourCycle: 
 
 const translucent = (rgb) => rgb.replace(")", ", 0.1)");
 
+// A minute at least, so that the first points do not fill the whole width. Without points, the last minute.
+function timeRange(first, last) {
+  const end = last ?? Date.now() / 1000;
+  return [Math.min(first ?? end, end - 60), end];
+}
+
 // `series`: [{label, colour: "--name"}]; `format(number)`: for its axis and numbers.
 export class Chart {
   constructor(title, about, series, format) {
@@ -69,8 +75,7 @@ export class Chart {
         legend: { show: false },
         cursor: { y: false, points: { size: 6 } },
         scales: {
-          // A minute at least, so that the first points do not fill the whole width.
-          x: { range: (_plot, low, high) => [Math.min(low, high - 60), high] },
+          x: { range: (_plot, low, high) => timeRange(low, high) },
           y: { range: (_plot, _low, high) => [0, high > 0 ? high * 1.1 : 1] },
         },
         axes: [

@@ -19,12 +19,13 @@ const OUTCOMES = {
 // `write`: the request was a write, so its outcome is shown.
 export function problemNotice(error, { write = false, actions = [] } = {}) {
   const title = error.body?.title || (error.code === "unreachable" ? "No response" : error.name || "Error");
-  const missing = error.body?.missing?.length ? ` Missing: ${error.body.missing.join(", ")}.` : "";
+  const missing = error.body?.missing ?? [];
   return el(
     "div",
     { class: "notice bad", role: "alert" },
     el("strong", {}, error.status ? `${title} (${error.status})` : title),
-    el("p", {}, error.message + missing),
+    el("p", {}, error.message),
+    missing.length > 0 && el("p", {}, `Missing: ${missing.join(", ")}.`),
     write && error.outcome && el("p", { class: "outcome" }, OUTCOMES[error.outcome] ?? error.outcome),
     HINTS[error.code] && el("p", { class: "soft" }, HINTS[error.code]),
     actions.length > 0 && el("div", { class: "actions" }, actions),

@@ -175,6 +175,31 @@ def test_locks_are_listed_with_holder_and_waiters(page: MonitoredPage, kv: Clien
 
 
 @pytest.mark.long
+def test_missing_members_do_not_run_into_the_error_message(page: MonitoredPage) -> None:
+    script = """import("/ui/notice.js").then(({ problemNotice }) => {
+        const notice = problemNotice({ message: "2 are needed", body: { missing: ["n2", "n3"] } });
+        return [...notice.querySelectorAll("p")].map((paragraph) => paragraph.textContent);
+    })"""
+    assert page.go("receipts").evaluate(script) == ["2 are needed", "Missing: n2, n3."]
+
+
+@pytest.mark.long
+def test_an_empty_chart_shows_the_last_minute(page: MonitoredPage) -> None:
+    script = """import("/ui/charts.js").then(async ({ Chart }) => {
+        const chart = new Chart("Empty", "", [{ label: "none", colour: "--soft" }], String);
+        document.body.append(chart.figure);
+        chart.fit();
+        await new Promise(requestAnimationFrame);
+        return [chart.plot.scales.x.min, chart.plot.scales.x.max];
+    })"""
+    tab = page.go("receipts")
+    now_s = 1_800_000_000
+    tab.clock.set_fixed_time(now_s)
+
+    assert tab.evaluate(script) == [now_s - 60, now_s]
+
+
+@pytest.mark.long
 def test_durations_have_whole_units(page: MonitoredPage) -> None:
     script = """import("/ui/format.js").then(({ age, seconds }) =>
         [age(0, 61200), age(0, 999), age(0, 7199000), age(5, 0), seconds(120), seconds(61.2), seconds(0.00125)])"""
