@@ -33,6 +33,17 @@ def test_healthy_members_report_the_same_progress(cluster):
         assert (member.intents_pending, member.feature_level_known, member.catch_up) == (0, LEVEL, None)
 
 
+def test_follower_reports_its_own_match_index_and_the_leaders(cluster):
+    leader = cluster.leader()
+    follower, other = (name for name in NODES if name != leader)
+    write(cluster, leader, b"k", b"v", ALL)
+
+    matches = {name: member.match_index for name, member in members(cluster, follower).items()}
+
+    last_index = running(cluster, leader).machine.applied_index
+    assert matches == {leader: last_index, follower: last_index, other: None}
+
+
 def test_isolated_member_reports_its_pending_writes_and_nothing_about_its_peers(cluster):
     isolate(cluster, "n1")
     node = running(cluster, "n1")
