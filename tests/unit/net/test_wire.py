@@ -241,11 +241,18 @@ def test_greetings_round_trip() -> None:
 
 
 def test_hello_with_extra_fields_is_accepted() -> None:
+    (payload,) = payloads(framing.encode_greeting(HELLO))
+    extended = [*msgpack.unpackb(payload), {"new": [1]}]
+
+    assert framing.decode_greeting(msgpack.packb(extended)) == HELLO
+
+
+def test_hello_of_earlier_releases_is_accepted() -> None:
     released = ["hello", 3, "cluster", "n1", "id1", 7, "http://n1:8480", "", True, 5, 2, 9, "http://n1:2379"]
     known = partial(framing.Hello, *released[1:])
     assert framing.decode_greeting(msgpack.packb(released)) == known(redis="")
 
-    later = [*released, "n1:6379", 10, [2, 8], 9, "n1:26379", None, 0, "", {"new": [1]}]
+    later = [*released, "n1:6379", 10, [2, 8], 9, "n1:26379", None, 0, ""]
     assert framing.decode_greeting(msgpack.packb(later)) == known(
         redis="n1:6379", priority=10, identity_position=(2, 8), features_known=9, sentinel="n1:26379"
     )
