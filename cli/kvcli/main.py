@@ -70,13 +70,13 @@ def _version(ctx: click.Context, _param: click.Parameter, is_requested: bool) ->
         ctx.exit()
 
 
-@click.group(cls=Root, context_settings=CONTEXT, help="")
+@click.group(cls=Root, context_settings=CONTEXT)
 @global_options
 @click.option(
     "--version", is_flag=True, expose_value=False, is_eager=True, callback=_version, help="Show the version and exit."
 )
 def cli() -> None:
-    """A replicated key-value store and its tools."""
+    """Client, server and test harness of kvstore, a replicated key-value store."""
 
 
 def run(arguments: Sequence[str], **context: Any) -> int:

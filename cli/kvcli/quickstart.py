@@ -246,7 +246,7 @@ def odds_lines(observations: Sequence[Observation]) -> Iterator[str]:
         ["exact formula: enough nodes are alive", *(f"{predicted[level]:.1%}" for level in LEVELS)],
         ["documented formula: no majority has failed", "-", f"{predicted['documented']:.1%}", "-"],
     ]
-    yield 'The "documented" formula is the one that is commonly given for quorum stores.'
+    yield '"Documented": in section 2.1 of "Cloud Infrastructure Industry Architecture Analysis".'
     yield from output.aligned(["", *map(str.upper, LEVELS)], rows)
     yield "The documented formula is wrong for four nodes. To see it: kv chaos odds --nodes 4"
 

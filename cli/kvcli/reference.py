@@ -17,6 +17,7 @@ from kvcli.main import cli
 
 _COLUMNS: Final = 140
 _REPEATED_WORDS_MAX: Final = 12  # a repetition up to this length is easier to read than a link
+_OBVIOUS_USAGES: Final = ("[OPTIONS]", "[OPTIONS] COMMAND [ARGS]...")  # these would only repeat the heading
 
 _Option = tuple[str, str]
 """How an option is written, and its description."""
@@ -149,7 +150,8 @@ def _command(path: str, command: click.Command, ctx: click.Context, described_at
     command.format_usage(ctx, formatter)
     usage = " ".join(formatter.getvalue().split()).removeprefix("Usage: ")
     examples = [f"{line}  # {comment}" if comment else line for line, comment in EXAMPLES.get(path, ())]
-    yield "\n".join(["```sh", f"# {usage}", *examples, "```\n"])
+    usage_lines = [] if usage.removeprefix(f"kv {path} ") in _OBVIOUS_USAGES else [f"# {usage}"]
+    yield "\n".join(["```sh", *usage_lines, *examples, "```\n"])
     yield _text(command.help or "")
 
     options = [(flags, text) for flags, text in own_options(command, ctx) if not flags.startswith("-h")]

@@ -41,7 +41,8 @@ def majority(n: int) -> int:
 def documented_survival(n: int, p: P) -> P:
     """1 - sum C(n,k) p^k (1-p)^(n-k), k = majority..n: the chance that fewer than a majority *fail*.
 
-    The formula that is often documented. Right for odd n; for even n see `overstatement`.
+    From section 2.1 of "Cloud Infrastructure Industry Architecture Analysis".
+    Right for odd n; for even n see `overstatement`.
     """
     return _chance(n, range(majority(n)), p)
 

@@ -13,7 +13,7 @@ from kvcli.output import Mode
 
 @group(short_help="Enable or disable authentication.")
 def auth() -> None:
-    """Enable or disable authentication and permissions (docs/operations/auth.md)."""
+    """Enable or disable authentication and permissions (docs/operations/auth.md in the repository)."""
 
 
 @auth.command("enable", short_help="Require authentication.")

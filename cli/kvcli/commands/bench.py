@@ -23,7 +23,9 @@ F = TypeVar("F", bound=Callable[..., Any])
 _DEFAULT_S = 5.0
 _SPARE_OPEN_FILES = 256
 
-_LEVEL = click.option("--level", type=Choice(["one", "quorum", "all"]), default="quorum", show_default=True)
+_LEVEL = click.option(
+    "--level", type=Choice(["one", "quorum", "all"]), default="quorum", show_default=True, help="Consistency level."
+)
 _CLIENTS = click.option(
     "--clients",
     type=click.IntRange(1, limits.BENCH_CLIENTS_MAX),
@@ -174,7 +176,7 @@ def batch(**options: Any) -> int:
     metavar="N",
     help="Number of watches, spread over the endpoints.",
 )
-@click.option("--level", type=Choice(["quorum", "all"]), default="quorum", show_default=True)
+@click.option("--level", type=Choice(["quorum", "all"]), default="quorum", show_default=True, help="Consistency level.")
 @_PROTOCOL
 @_REDIS
 @_ETCD

@@ -117,10 +117,10 @@ def odds(
     mutant: str | None,
 ) -> int:  # fmt: skip
     """Fail nodes of temporary clusters, and compare what each level serves with the availability formulas. See
-    docs/internals/harness.md.
+    docs/internals/harness.md in the repository.
 
-    Exit code 0 if the exact formulas are confirmed, 1 if any trial refutes them, 5 if a cluster could not be set up or
-    the time limit left trials undone.
+    Exit code 0 if the exact formulas are confirmed, 1 if any trial refutes them, 5 if a set-up failed or the time limit
+    left trials undone.
     """
     from kvjepsen.mutants.odds import MUTANTS
     from kvjepsen.odds.plan import FailureModel, Layout, plan_trials

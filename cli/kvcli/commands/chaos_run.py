@@ -218,6 +218,7 @@ def _print_result(result: "RunResult") -> None:
     print_excuses(document.get("excuses", {}))
 
     operations = document["operations"]
+    output.write_line("")
     output.write_line(
         f"{document['verdict']}: {operations['ok']:,} operations succeeded, {operations['fail']:,} were refused, "
         f"{operations['info']:,} of unknown outcome, under {len(document['faults'])} faults"
@@ -232,12 +233,20 @@ def _print_result(result: "RunResult") -> None:
 
 
 def print_excuses(counts: Mapping[str, int]) -> None:
-    """Print how often the checkers have used each excuse."""
-    from kvjepsen.checking.excuses import Excuse
+    """Print how often each excuse was used, and where the manual explains it."""
+    from kvjepsen.checking.excuses import SKIPS, Excuse
 
-    rows = [[Excuse[name.upper()].label, f"{uses:,}"] for name, uses in Counter(counts).most_common()]
-    if rows:
-        output.write_rows(["accepted, because the manual allows it", "times"], rows, output_mode())
+    limits: list[list[str]] = []
+    skips: list[list[str]] = []
+    for name, uses in Counter(counts).most_common():
+        excuse = Excuse[name.upper()]
+        rows = skips if excuse in SKIPS else limits
+        rows.append([excuse.label, f"{uses:,}", excuse.section])
+
+    for heading, rows in (("documented limits that were met", limits), ("checks that were skipped", skips)):
+        if rows:
+            output.write_line("")
+            output.write_rows([heading, "times", "explained in the repository, under docs/"], rows, output_mode())
 
 
 def _caveats(document: dict[str, Any]) -> list[str]:

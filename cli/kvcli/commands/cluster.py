@@ -12,7 +12,7 @@ import click
 from kvcli import output
 from kvcli.commands import cluster_hosts
 from kvcli.help import completing
-from kvcli.help.pages import group
+from kvcli.help.pages import Group, group
 from kvcli.options import global_options, output_mode
 from kvcli.output import Mode
 from kvcli.parsing.seconds import Seconds
@@ -45,14 +45,23 @@ _wait_option = click.option(
 )
 
 
-@group(short_help="Run a cluster here, or set one up on hosts.")
+class _ClusterGroup(Group):
+    """Lists the commands for this machine apart from those for hosts."""
+
+    def sections(self, ctx: click.Context) -> dict[str, list[str]]:
+        for_hosts = [str(command.name) for command in cluster_hosts.COMMANDS]
+        local = [name for name in self.list_commands(ctx) if name not in for_hosts]
+        return {"On this machine": local, "On separate hosts": for_hosts}
+
+
+@group(cls=_ClusterGroup, short_help="Run a cluster here, or set one up on hosts.")
 @global_options
 def cluster() -> None:
     """Run a whole cluster on this machine, in one directory.
 
     NODE is a name such as n1, or 'leader' for the current leader.
 
-    The commands marked 'Hosts' set up and maintain a cluster on separate machines (docs/start/production.md).
+    For separate hosts, see docs/start/production.md in the repository.
     """
 
 

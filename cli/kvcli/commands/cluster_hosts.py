@@ -65,7 +65,7 @@ def _ports(_context: click.Context, _parameter: click.Parameter, assignments: tu
     return ports
 
 
-@command(short_help="Hosts: prepare a cluster, with a bundle for each host.")
+@command(short_help="Prepare a cluster, with a bundle for each host.")
 @click.argument("hosts", metavar="HOST...", nargs=-1, required=True)
 @click.option("--redis", is_flag=True, help="Accept Redis clients, at port 6379.")
 @click.option("--etcd", is_flag=True, help="Accept etcd clients, at port 2379.")
@@ -115,7 +115,7 @@ def init(
     _warn_if_even_size(directory)
 
 
-@command(short_help="Hosts: make them match the directory, over ssh.")
+@command(short_help="Make the hosts match the directory, over ssh.")
 @click.option("--dry-run", is_flag=True, help="Only show the differences.")
 @click.option("--hold", is_flag=True, help="Upgrade, but hold the feature level, so that --rollback stays possible.")
 @click.option("--finalize", is_flag=True, help="Release the feature level. This cannot be undone.")
@@ -151,7 +151,7 @@ def apply(
         apply(directory, hosts, options, _print_progress)
 
 
-@command(short_help="Hosts: update or rebuild the directory, over ssh.")
+@command(short_help="Update or rebuild the directory, over ssh.")
 @click.argument("addresses", metavar="HOST...", nargs=-1, required=True)
 @_password_option
 @_dir_option
@@ -178,7 +178,7 @@ def adopt(addresses: tuple[str, ...], sudo_password_file: str | None, path: Path
     output.message("that locks out every copy with the old CA. If you meant to update such a copy, name it with --dir")
 
 
-@command(short_help="Hosts: install a bundle with this kv, without pip.")
+@command(short_help="Install a bundle with this kv, without pip.")
 @click.argument("bundle", type=click.Path(path_type=Path, dir_okay=False))
 @click.option("--dry-run", is_flag=True, help="Only print what would be done.")
 @click.option("--replace-data", is_flag=True, help="Move the data of an earlier member or cluster aside.")
@@ -202,7 +202,7 @@ def install(bundle: Path, **flags: Any) -> None:
         installer.install(bundle, installer.Options(kv=[sys.executable, "-m", "kvcli"], **flags), _print_progress)
 
 
-@command(short_help="Hosts: add a member, and write its bundle.")
+@command(short_help="Add a member, and write its bundle.")
 @click.argument("host")
 @_dir_option
 @global_options
@@ -218,7 +218,7 @@ def add(host: str, path: Path | None) -> None:
     _warn_if_even_size(directory)
 
 
-@command(short_help="Hosts: remove a member.")
+@command(short_help="Remove a member.")
 @click.argument("name")
 @click.option("--force", is_flag=True, help="Remove it even if it is down.")
 @_dir_option
@@ -236,7 +236,7 @@ def remove(name: str, force: bool, path: Path | None) -> None:
     _warn_if_even_size(directory)
 
 
-@command(short_help="Hosts: replace a dead member, and write the new bundle.")
+@command(short_help="Replace a dead member, and write the new bundle.")
 @click.argument("name")
 @click.argument("host", required=False)
 @_dir_option
@@ -254,7 +254,7 @@ def replace(name: str, host: str | None, path: Path | None) -> None:
     _print_bundles(directory, [new_name], f"replaced {name}; {_NEXT}")
 
 
-@command(short_help="Hosts: renew certificates.")
+@command(short_help="Renew certificates.")
 @click.option(
     "--days",
     type=click.IntRange(1, limits.CERT_DAYS_MAX),
@@ -296,7 +296,7 @@ def renew(days: int, drop_old_ca: bool, path: Path | None) -> None:
             output.warn(f"the certificate of {user} {status}. To renew it: {directory.renewal_advice(user)}")
 
 
-@command("set", short_help="Hosts: change settings of nodes, and write new bundles.")
+@command("set", short_help="Change settings of nodes, and write new bundles.")
 @click.argument("assignments", metavar="[MEMBER:]SETTING=VALUE...", nargs=-1, required=True)
 @_dir_option
 @global_options
@@ -314,7 +314,7 @@ def set_(assignments: tuple[str, ...], path: Path | None) -> None:
     _print_bundles(directory, changed, _NEXT if changed else "the bundles had these settings already")
 
 
-@command(short_help="Hosts: write bundles that restore a backup.")
+@command(short_help="Write bundles that restore a backup.")
 @click.argument("file", type=click.Path(path_type=Path, exists=True))
 @click.argument("hosts", metavar="[HOST]...", nargs=-1)
 @click.option("--replace-cluster", is_flag=True, help="Restore onto new hosts although the present cluster is healthy.")

@@ -45,7 +45,7 @@ _CELL_CHARS = 80
     metavar="N",
     help="Show the N largest prefixes and keys.",
 )
-@click.option("--level", type=Choice(["one", "quorum"]), default="quorum", show_default=True)
+@click.option("--level", type=Choice(["one", "quorum"]), default="quorum", show_default=True, help="Consistency level.")
 @global_options
 def du(prefix: str, database: int | None, depth: int, limit: int, level: "LevelName") -> None:
     """Show the keys and their memory by Redis database and by prefix, and the largest keys, of all types. Memory is

@@ -50,7 +50,10 @@ def pairs(assignments: tuple[str, ...]) -> dict[str, str]:
 
 @group(short_help="Publish and follow events; send them to URLs.")
 def events() -> None:
-    """Publish to event streams, follow them, and manage their consumer groups. See docs/guides/events.md."""
+    """Publish to event streams, follow them, and manage their consumer groups.
+
+    See docs/guides/events.md in the repository.
+    """
 
 
 @events.command(short_help="Append an event to a stream.")

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 )
 @click.option("--strings-only", is_flag=True, help="Only strings, without times to live, as kv 0.10 reads them.")
 @click.option("--strict", is_flag=True, help="Fail if the format cannot hold a key or its time to live.")
-@click.option("--level", type=Choice(["one", "quorum"]), default="quorum", show_default=True)
+@click.option("--level", type=Choice(["one", "quorum"]), default="quorum", show_default=True, help="Consistency level.")
 @global_options
 def export(
     file: str, prefix: str, strip_prefix: str, form: str, strings_only: bool, strict: bool, level: "LevelName"

@@ -25,7 +25,9 @@ _COLUMNS = ["key", "create_revision", "mod_revision", "version", "bytes", "value
 
 @command(short_help="Read a value, or list keys by prefix.")
 @click.argument("key", shell_complete=completing.keys)
-@click.option("--level", type=Choice(["one", "quorum", "all"]), default="quorum", show_default=True)
+@click.option(
+    "--level", type=Choice(["one", "quorum", "all"]), default="quorum", show_default=True, help="Consistency level."
+)
 @click.option(
     "--max-staleness-ms",
     type=click.IntRange(0, limits.TIMEOUT_MS_MAX),

@@ -33,7 +33,7 @@ def _settings(_root: click.Context, formatter: click.HelpFormatter) -> None:
 
     formatter.write_text(
         "Each setting of 'kv serve' is a flag, a variable, or an entry in the [serve] table of the --config file. "
-        "docs/reference/configuration.md has the same as a table."
+        "docs/reference/configuration.md in the repository has the same as a table."
     )
     for setting in SETTINGS:
         metavar = "" if setting.is_switch else f" {setting.kind}"
@@ -43,7 +43,7 @@ def _settings(_root: click.Context, formatter: click.HelpFormatter) -> None:
 
 def _levels(_root: click.Context, formatter: click.HelpFormatter) -> None:
     formatter.write_text(
-        "What a write waits for, and what a read may miss; docs/internals/consistency.md has the rest."
+        "What a write waits for, and what a read may miss. See docs/internals/consistency.md in the repository."
     )
     with formatter.section("Writes"):
         formatter.write_dl(
@@ -73,7 +73,7 @@ def _outputs(_root: click.Context, formatter: click.HelpFormatter) -> None:
             [
                 ("simple", "Plain lines, for people and simple scripts. The default."),
                 ("table", "A table with borders."),
-                ("json", "One document per line, with the stable fields listed in docs/reference/cli.md."),
+                ("json", "One document per line, with the stable fields of docs/reference/cli.md in the repository."),
                 ("raw", "Bytes exactly, nothing added."),
             ]
         )

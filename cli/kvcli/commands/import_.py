@@ -61,7 +61,7 @@ class _Source(click.Path):
 @click.option("--include", metavar="GLOB", multiple=True, help="With --tree: only matching names or relative paths.")
 @click.option("--skip-too-large", is_flag=True, help="Skip values above the size limit.")
 @click.option("--skip-leased", is_flag=True, help="Skip keys that had a lease, and would no longer expire.")
-@click.option("--level", type=Choice(["quorum", "all"]), default="quorum", show_default=True)
+@click.option("--level", type=Choice(["quorum", "all"]), default="quorum", show_default=True, help="Consistency level.")
 @click.option(
     "--in-flight",
     type=click.IntRange(1, limits.IMPORT_IN_FLIGHT_MAX),

@@ -150,7 +150,7 @@ def recover(
     'kv cluster restore'.
 
     This is a last resort: acknowledged writes that no SOURCE holds are lost. See
-    docs/runbooks/majority-lost.md.
+    docs/runbooks/majority-lost.md in the repository.
     """
     from kvstore.config import load
     from kvstore.node.base.directory import bootstrap_of

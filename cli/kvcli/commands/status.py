@@ -34,9 +34,10 @@ _COLUMNS: Final = ["NAME", "ROLE", "VOTER", "UP", "ENDPOINT", "MATCH", "APPLIED"
 def status(watch: bool, interval_s: float) -> int:
     """Show the leader, term, revision, members and alarms, as seen by the responding node.
 
-    UP: whether that node reaches the member. MATCH: the last log entry known to be replicated to it. APPLIED: the last
-    entry it has applied. PENDING: its writes at level one that are not yet replicated. PRIORITY, if they differ:
-    its leader_priority. Below the table are members that are up but cannot serve, and holds of the feature level.
+    UP: whether that node reaches the member. MATCH: the last log entry known to be replicated to it; a follower knows
+    only its own and the leader's. APPLIED: the last entry it has applied. PENDING: its writes at level one that are not
+    yet replicated. PRIORITY, if they differ: its leader_priority. Below the table are members that are up but cannot
+    serve, and holds of the feature level.
     """
     if not watch:
         show_cluster()

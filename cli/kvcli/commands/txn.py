@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 @command(short_help="Run a transaction: compare, then read or write.")
-@click.option("--level", type=Choice(["quorum", "all"]), default="quorum", show_default=True)
+@click.option("--level", type=Choice(["quorum", "all"]), default="quorum", show_default=True, help="Consistency level.")
 @click.option(
     "--idempotency-key",
     metavar="KEY",

@@ -28,7 +28,13 @@ def write_options(command: F) -> F:
             metavar="N",
             help="Only if the key was last changed at revision N.",
         ),
-        click.option("--level", type=Choice(["one", "quorum", "all"]), default="quorum", show_default=True),
+        click.option(
+            "--level",
+            type=Choice(["one", "quorum", "all"]),
+            default="quorum",
+            show_default=True,
+            help="Consistency level.",
+        ),
     ):
         command = option(command)
     return command

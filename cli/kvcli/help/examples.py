@@ -344,7 +344,10 @@ EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
         "chaos report": (("kv chaos report chaos-1 --open", ""),),
         "chaos simulate": (("kv chaos simulate --seeds 200 --jobs 2", ""),),
         "chaos check": (("kv chaos check history.jsonl", ""),),
-        "chaos odds": (("kv chaos odds --simulate --trials 1000", ""),),
+        "chaos odds": (
+            ("kv chaos odds --nodes 4", "every subset, on real nodes"),
+            ("kv chaos odds --simulate --trials 1000", "random failures"),
+        ),
         "odds": (
             ("kv odds --p 1% --target 99.99%", "the fewest nodes"),
             ("kv odds --zones 2+1,1+1+1 --zone-p 0.1%", "two zones or three"),

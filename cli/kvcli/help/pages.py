@@ -3,6 +3,7 @@
 """
 
 import inspect
+import re
 import textwrap
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
@@ -25,6 +26,8 @@ _WIDTH_MIN: Final = 30
 _MARGIN: Final = 2  # the columns that help leaves free at the right
 _COMMENT_AT_MAX: Final = 44  # the comments of examples are aligned after the longest command up to this length
 _METAVARS: Final = {"INTEGER RANGE": "N", "FLOAT RANGE": "X", "INTEGER": "N", "DIRECTORY": "DIR"}
+# A range as click prints it, up to a billion or more. Such a bound only prevents an overflow, so help leaves it out.
+_HUGE_RANGE: Final = r"[\d.]+<=?x<=?\d{10}[\d.]*"
 
 
 class Formatter(click.HelpFormatter):
@@ -108,11 +111,15 @@ class Group(Command, click.Group):
 
     command_class = Command
 
+    def sections(self, ctx: click.Context) -> dict[str, list[str]]:
+        """The names of its commands, by their heading in the help."""
+        return {"Commands": self.list_commands(ctx)}
+
     def write_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List its commands and its own options."""
-        rows = [(name, _in_short(self.get_command(ctx, name))) for name in self.list_commands(ctx)]
-        with formatter.section("Commands"):
-            formatter.write_dl(rows)
+        for heading, names in self.sections(ctx).items():
+            with formatter.section(heading):
+                formatter.write_dl([(name, _in_short(self.get_command(ctx, name))) for name in names])
         super().write_options(ctx, formatter)
 
     def resolve_command(
@@ -203,7 +210,7 @@ def own_options(command: click.Command, ctx: click.Context) -> list[tuple[str, s
     """The usage and help of each option, except the global ones."""
     params = [param for param in command.get_params(ctx) if isinstance(param, click.Option)]
     records = [param.get_help_record(ctx) for param in params if not isinstance(param, Common)]
-    return [(_shorter(usage), text) for usage, text in filter(None, records)]
+    return [(_shorter(usage), _without_huge_range(text)) for usage, text in filter(None, records)]
 
 
 def common_options(ctx: click.Context) -> list[tuple[str, str]]:
@@ -216,6 +223,11 @@ def _shorter(usage: str) -> str:
     for long, short in _METAVARS.items():
         usage = usage.replace(long, short)
     return usage
+
+
+def _without_huge_range(text: str) -> str:
+    """The range stands in brackets, alone or after the default."""
+    return re.sub(rf" *\[{_HUGE_RANGE}\]|; {_HUGE_RANGE}", "", text)
 
 
 def _in_short(command: click.Command | None) -> str:

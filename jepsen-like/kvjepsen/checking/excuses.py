@@ -66,7 +66,11 @@ class Excuse(Enum):
 
     # Feature levels
     HELD_LEVEL = "known fault of a held feature level", "Corrections and operations of the higher level stay off", _HOLD
-    HELD_LEVEL_LOAD = "load left out at a low level", "Corrections and operations of the higher level stay off", _HOLD
+    HELD_LEVEL_LOAD = (
+        "load left out at a held feature level",
+        "Corrections and operations of the higher level stay off",
+        _HOLD,
+    )
     UNKNOWN_HOLD = (
         "hold of an absent founder ignored",
         "It does not wait for a member that has never connected",
@@ -92,7 +96,7 @@ class Excuse(Enum):
     # Random requests
     FAILED_BACKUP = "500 for a backup on a failing disk", "a fault of the server", "reference/http-api.md#errors"
     AUTH_UNKNOWN = "permissions unchecked before a node's first login", "no credentials until it catches up", _AUTH
-    OLD_ROLE = "revoked role used at level one", "keeps the permissions that it last knew", _AUTH
+    OLD_ROLE = "old role at level one on a lagging node", "keeps the permissions that it last knew", _AUTH
 
     # Redis
     LISTING = "KEYS or SCAN not checked as atomic", "`SCAN` is not atomic, nor is `KEYS` for collections"
@@ -116,6 +120,24 @@ class Excuse(Enum):
         if condition:
             self.use(case)
         return bool(condition)
+
+
+SKIPS: Final = frozenset(
+    {
+        Excuse.COPY_LOAD,
+        Excuse.SECOND_CLUSTER,
+        Excuse.LATE_FOUNDER,
+        Excuse.SINGLE_MOVE,
+        Excuse.FAILED_REMOVAL,
+        Excuse.HELD_LEVEL_LOAD,
+        Excuse.LOADED_LEADER,
+        Excuse.AUTH_UNKNOWN,
+        Excuse.LISTING,
+        Excuse.FORGOTTEN_DELETE,
+        Excuse.RETURNED_POP,
+    }
+)
+"""The excuses that leave out a check, a fault or some load. The others accept something that has happened."""
 
 
 @contextmanager

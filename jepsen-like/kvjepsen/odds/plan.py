@@ -105,7 +105,7 @@ def is_available(level: str, n: int, failures: int) -> bool:
 
 
 def is_available_as_documented(n: int, failures: int) -> bool:
-    """Whether the cluster is available by the commonly documented formula: fewer than a majority have failed."""
+    """Whether the cluster is available by the documented formula: fewer than a majority have failed."""
     return failures < majority(n)
 
 

@@ -138,6 +138,8 @@ def in_flight_line(in_flight: dict[str, Any]) -> str:
 
 def summary_lines(document: dict[str, Any]) -> Iterator[str]:
     """Yield the lines to print below the tables. The last is the verdict."""
+    if any(cell["from"] != "drawn" for cell in document["cells"]):
+        yield "if every subset ends as predicted, weighted must equal exact; the statistical check is --trials N"
     yield from map(over_time_line, document["over_time"])
     notes = document["notes"]
     yield from notes[:_LISTED_NOTES_MAX]

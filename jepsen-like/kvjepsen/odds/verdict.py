@@ -36,7 +36,7 @@ class Evaluation(NamedTuple):
 
     `cells` has one result per layout, failure probability and level, and `subsets` one per set of failed nodes
     and level. `notes` are lines for the user. `documented_refuted` lists the cluster sizes at which trials contradict
-    the commonly documented formula. `kinds` has one result per protocol and kind of request. `in_flight` sums up the
+    the documented formula. `kinds` has one result per protocol and kind of request. `in_flight` sums up the
     writes that met the failure of a minority.
     """
 

@@ -10,17 +10,19 @@ Then the history is checked. A run writes:
     OUT/results.json    the operation counts, faults, checks and verdict
     OUT/report.html     the same as a web page
     OUT/history.jsonl   every operation, fault and observation (docs/reference/history-format.md)
+    OUT/clients.log     the warnings of the clients, if there were any
     OUT/cluster/        the nodes' data and logs, deleted after a pass
 """
 
 import asyncio
 import importlib.util
 import json
+import logging
 import platform
 import random
 import time
-from collections.abc import Callable
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Callable, Iterator
+from contextlib import AsyncExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -156,7 +158,7 @@ def run(
             log(f"skipped: {name}, because {why}")
 
         record = _RunRecord(probed, faults, skipped)
-        with (out / HISTORY).open("wb") as sink:
+        with (out / HISTORY).open("wb") as sink, _logging_clients_to(out / "clients.log"):
             await _PhaseRunner(plan, cluster, connectivity, sink, record, on_status, log, faults_min).run(faults)
 
         log("checking")
@@ -185,6 +187,21 @@ def run(
         sealed.delete()
     lifecycle.destroy(home, keep=not passed)
     return result
+
+
+@contextmanager
+def _logging_clients_to(path: Path) -> Iterator[None]:
+    """Faults make the clients warn. Without a handler, Python would print that between the lines of progress."""
+    handler = logging.FileHandler(path, encoding="utf-8", delay=True)
+    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+    logger = logging.getLogger("kvstore.client")
+
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+        handler.close()
 
 
 def _check_options(plan: Plan, endpoints: tuple[str, ...], mutant: str | None, kv: Path | None) -> None:

@@ -1,6 +1,7 @@
 """Complete harness runs: they pass a correct store, detect a faulty one, and leave nothing behind."""
 
 import json
+import logging
 import subprocess
 import sys
 from pathlib import Path
@@ -80,6 +81,18 @@ def test_run_with_every_workload_passes_with_a_complete_report(tmp_path: Path) -
     assert {op.revision is None for op in finals} == {True, False}
     assert {fault.f for fault in history.faults} >= {injury["fault"] for injury in document["faults"]}
     assert not (result.directory / "cluster").exists()
+
+
+def test_warnings_of_clients_go_to_a_file_of_the_run(tmp_path: Path) -> None:
+    logger = logging.getLogger("kvstore.client")
+    plan = Plan(nodes=1, workloads=("counter",), faults=(), seconds=1)
+
+    run(plan, tmp_path, on_status=lambda _status: logger.warning("during the run"))
+    logger.warning("after the run")
+
+    logged = (tmp_path / "clients.log").read_text()
+    assert "WARNING during the run" in logged
+    assert "after the run" not in logged
 
 
 @pytest.mark.long

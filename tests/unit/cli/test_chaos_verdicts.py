@@ -19,10 +19,25 @@ def test_summary_of_a_simulation_counts_the_excuses(monkeypatch):
     result = Result(seed=0, problem=None, trace_hash="", simulated_s=1.0, excuses={"lost_disk": 3})
     monkeypatch.setattr("kvjepsen.simulator.campaigns.simulate", Mock(return_value=result))
     _, shown = kv("chaos", "simulate", "--seeds", "2")
-    assert " ".join(shown.split()).endswith("write at one lost with its disk 6")
+    assert " ".join(shown.split()).endswith(
+        "write at one lost with its disk 6 internals/consistency.md#exceptions-at-level-one"
+    )
 
     _, shown = kv("chaos", "simulate", "--seeds", "2", "-o", "json")
     assert json.loads(shown)["excuses"] == {"lost_disk": 6}
+
+
+def test_summary_lists_limits_apart_from_skipped_checks(monkeypatch):
+    result = Result(seed=0, problem=None, trace_hash="", simulated_s=1.0, excuses={"copy_load": 8, "old_role": 3})
+    monkeypatch.setattr("kvjepsen.simulator.campaigns.simulate", Mock(return_value=result))
+
+    _, shown = kv("chaos", "simulate", "--seeds", "1")
+
+    _, limits, skips = (" ".join(table.split()) for table in shown.split("\n\n"))
+    assert limits.startswith("documented limits that were met")
+    assert limits.endswith("on a lagging node 3 operations/auth.md#when-a-change-takes-effect")
+    assert skips.startswith("checks that were skipped")
+    assert skips.endswith("a disk copy 8 internals/consistency.md#what-is-not-promised")
 
 
 def test_run_names_the_faults_that_it_never_injected(monkeypatch, tmp_path, capsys):

@@ -63,6 +63,17 @@ class TestEveryCommand:
         # A command's example uses that command. A group's example uses a subcommand or a related command.
         assert isinstance(COMMAND_TREE[path], Group) or path in invoked_paths
 
+    @pytest.mark.parametrize(
+        "flaw",
+        [
+            pytest.param(r"x<=\d{10}", id="huge-range"),
+            pytest.param(r"--level \S+ \[default", id="level-without-text"),
+            pytest.param(r"docs/\S+\.md(?! in the repository)", id="page-that-is-not-installed"),
+        ],
+    )
+    def test_no_help_has_the_flaw(self, flaw: str) -> None:
+        assert [path for path in COMMAND_TREE if re.search(flaw, " ".join(help_of(path).split()))] == []
+
     def test_every_command_has_a_group_and_a_summary(self) -> None:
         assert set(EXAMPLES) == set(COMMAND_TREE)
         groups = [entry.group for entry in COMMANDS.values()]

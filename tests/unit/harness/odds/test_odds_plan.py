@@ -591,6 +591,13 @@ class TestReport:
         assert drawing.count('class="interval"') == 4
         assert drawing.count('class="gap"') == 1
 
+    def test_summary_says_that_weighted_trials_are_no_statistical_check(self) -> None:
+        found = evaluate_with_defaults([correct_observation(trial) for trial in exhaustive_trials(3)], ps=[0.1])
+
+        first_line, *_ = summary_lines(document_of(found))
+
+        assert first_line.endswith("weighted must equal exact; the statistical check is --trials N")
+
     def test_summary_names_trials_that_were_not_run(self) -> None:
         trials = exhaustive_trials(4)
         found = evaluate_with_defaults([correct_observation(trials[0])], ps=[0.3], unreached=trials[1:])
