@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pages import ROOT, names, prose
+from tests.support.pages import ROOT, names, prose, read
 
 # External links are not checked: the tests need no network.
 EXTERNAL_LINK = re.compile(r"[a-z]+:")
@@ -42,6 +42,14 @@ def test_every_link_resolves(page: str) -> None:
 def test_links_and_headings_are_found() -> None:
     assert "docs/internals/harness.md" in links("README.md")
     assert "quick-start" in anchors(ROOT / "README.md")
+
+
+def test_recommended_tests_exist() -> None:
+    recommended = re.findall(r"\[`(test_\w+)`\]\((.+?)\)", prose("tests/README.md"))
+
+    assert len(recommended) == 5
+    for name, file in recommended:
+        assert f"def {name}(" in read(f"tests/{file}")
 
 
 def test_every_page_is_listed_in_the_index() -> None:

@@ -35,7 +35,7 @@ class Block(NamedTuple):
 
 def names() -> list[str]:
     """The paths of all pages, relative to the repository."""
-    patterns = "README.md", "CHANGELOG.md", "CONTRIBUTING.md", "docs/**/*.md", "jepsen-like/*.md"
+    patterns = "README.md", "CHANGELOG.md", "CONTRIBUTING.md", "docs/**/*.md", "jepsen-like/*.md", "tests/README.md"
     return sorted(str(path.relative_to(ROOT)) for pattern in patterns for path in ROOT.glob(pattern))
 
 
