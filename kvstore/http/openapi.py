@@ -424,6 +424,9 @@ def _default(schema: Mapping[str, Any]) -> str:
 # The table of all calls in docs/reference/http-api.md, made from the route table; `python -m kvstore.http` puts it
 # there.
 
+# Most writes take all of these, so the page lists them once, above the table.
+_WRITE_HEADERS: Final = frozenset({"`KV-Stamp`", "`KV-Pending`", "`Idempotency-Key`", "`KV-Session`"})
+
 BEGIN: Final = "<!-- Made from the route table by `make generate`; do not edit. -->\n"
 END: Final = "<!-- End of what is made. -->\n"
 
@@ -463,6 +466,9 @@ def _inputs(operation: Operation) -> list[str]:
     """What a route takes: its query parameters, headers and body."""
     query = [f"`{parameter.name}`" for parameter in operation.query.parameters]
     headers = [f"`{header.name}`" for header in operation.headers]
+    if _WRITE_HEADERS.issubset(headers):
+        headers = [*(name for name in headers if name not in _WRITE_HEADERS), "write headers"]
+
     shapes = (operation.body or {}).values()
     bodies = [_body_members(shape) for shape in shapes if not isinstance(shape, dict)]
     return [*query, *headers, *dict.fromkeys(bodies)]  # the bodies in JSON and in msgpack are listed once

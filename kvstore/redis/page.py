@@ -18,13 +18,8 @@ _TOPICS = {
 
 def commands_table() -> str:
     """The supported commands."""
-    rows = []
-    for command in COMMANDS:
-        in_multi = "yes" if command.in_transactions else "no"
-        rows.append(f"| `{command.name}` | {command.summary} | {in_multi} | {command.needs} | {command.differs} |")
-    return "\n".join(
-        ["| command | meaning | in `MULTI` | needs | differs from Redis |", "|---|---|---|---|---|", *rows]
-    )
+    rows = [f"| `{command.name}` | {command.summary} | {command.needs} | {command.differs} |" for command in COMMANDS]
+    return "\n".join(["| command | meaning | needs | differs from Redis |", "|---|---|---|---|", *rows])
 
 
 def unsupported_table() -> str:
@@ -47,10 +42,13 @@ def page() -> str:
     commands = commands_table()
     for topic, target in _TOPICS.items():
         commands = commands.replace(f"See {topic}.", f"See [{topic}]({target}).")
+    not_in_multi = ", ".join(f"`{command.name}`" for command in COMMANDS if not command.in_transactions)
+
     parts = [
         "# Redis commands",
         "<!-- Made by `make generate`; do not edit. -->",
         "[Redis semantics](redis.md) explains the differences from Redis, and [permissions](redis.md#permissions).",
+        f"All commands work inside `MULTI`, except {not_in_multi}.",
         commands,
         "## Unsupported commands",
         unsupported_table(),
