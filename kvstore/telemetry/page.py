@@ -32,10 +32,10 @@ def page() -> str:
         "an alert fires, in [Alerts](../runbooks/alerts.md). A histogram has `_bucket`, `_sum` and `_count`.",
     ]
     for title, rows in (*GROUPS, (_AGENTS, tuple(AGENT_ROWS.values()))):
-        lines += ["", f"## {title}", "", "| name | type | labels | unit | meaning |", "|---|---|---|---|---|"]
+        lines += ["", f"## {title}", "", "| name | type | labels | meaning |", "|---|---|---|---|"]
         for row in rows:
             labels = ", ".join(f"`{label}`" for label in row.labels)
-            lines.append(f"| `{row.name}` | {row.kind} | {labels} | {row.unit} | {row.meaning} |")
+            lines.append(f"| `{row.name}` | {row.kind} | {labels} | {row.meaning} |")
     lines += [
         "",
         "Some exist only with a setting of the node: "
