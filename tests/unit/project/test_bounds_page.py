@@ -16,57 +16,57 @@ def mib(count: int) -> str:
 
 KEY = f"{limits.KEY_BYTES_MAX:,} bytes"
 VALUE = mib(limits.VALUE_BYTES_MAX)
+HTTP_LIMITS = {
+    "key": KEY,
+    "value": VALUE,
+    "body of a transaction": mib(limits.TXN_BODY_BYTES_MAX),
+    "body of a batch": mib(limits.BATCH_BODY_BYTES_MAX),
+    "other bodies": f"{limits.ADMIN_BODY_BYTES_MAX >> 10} KiB",
+    "response to a batch": mib(limits.BATCH_VALUES_BYTES_MAX),
+    "page of a range": f"{mib(limits.RANGE_PAGE_BYTES_MAX)} or {limits.RANGE_LIMIT_MAX:,} keys",
+    "transaction": f"{limits.TXN_OPS_MAX} operations",
+    "batch": f"{limits.BATCH_OPS_MAX:,} operations",
+    "sending a body": f"{limits.HTTP_BODY_READ_S_MAX:g} s",
+    "silence": f"{limits.HTTP_IDLE_S_MAX:g} s",
+    "connections": f"{limits.HTTP_CONNECTIONS_MAX:,}",
+    "watches": f"{limits.WATCHES_MAX:,}",
+    "unread changes of a watch": f"{limits.WATCH_QUEUE_CHANGES_MAX:,} or {mib(limits.WATCH_QUEUE_BYTES_MAX)}",
+}
+REDIS_LIMITS = {
+    "key": KEY,
+    "value": VALUE,
+    "command": f"{limits.REDIS_ARGUMENTS_MAX:,} arguments or {mib(limits.REDIS_COMMAND_BYTES_MAX)}",
+    "waiting commands of a connection": (
+        f"{limits.REDIS_PIPELINE_COMMANDS_MAX:,} or {mib(limits.REDIS_PIPELINE_BYTES_MAX)}"
+    ),
+    "reply": f"{mib(limits.REDIS_REPLY_BYTES_MAX)}; [more for streams](redis.md#streams)",
+    "transaction": f"{limits.REDIS_QUEUED_COMMANDS_MAX:,} operations",
+    "unread replies": f"{limits.REDIS_WRITE_S_MAX:g} s",
+    "connections": f"{limits.REDIS_CONNECTIONS_MAX:,}",
+    "channels of a connection": f"{limits.REDIS_CHANNELS_MAX:,}",
+    "patterns of a connection": f"{limits.REDIS_SUBSCRIPTIONS_MAX}",
+}
 
 
-@pytest.mark.parametrize(
-    ("row_title", "http", "redis"),
-    [
-        ("key", KEY, KEY),
-        ("value", VALUE, VALUE),
-        (
-            "one request",
-            f"transaction {mib(limits.TXN_BODY_BYTES_MAX)}, batch {mib(limits.BATCH_BODY_BYTES_MAX)}, "
-            f"other bodies {limits.ADMIN_BODY_BYTES_MAX >> 10} KiB",
-            f"{limits.REDIS_ARGUMENTS_MAX:,} arguments, {mib(limits.REDIS_COMMAND_BYTES_MAX)}",
-        ),
-        (
-            "waiting on one connection",
-            "",
-            f"{limits.REDIS_PIPELINE_COMMANDS_MAX:,} commands, {mib(limits.REDIS_PIPELINE_BYTES_MAX)}",
-        ),
-        (
-            "one answer",
-            f"range {mib(limits.RANGE_PAGE_BYTES_MAX)} or {limits.RANGE_LIMIT_MAX:,} keys, "
-            f"batch {mib(limits.BATCH_VALUES_BYTES_MAX)}",
-            f"{mib(limits.REDIS_REPLY_BYTES_MAX)}; [more for streams](redis.md#streams)",
-        ),
-        (
-            "operations",
-            f"transaction {limits.TXN_OPS_MAX}, batch {limits.BATCH_OPS_MAX:,}",
-            f"transaction {limits.REDIS_QUEUED_COMMANDS_MAX:,}",
-        ),
-        ("connections", f"{limits.HTTP_CONNECTIONS_MAX:,}", f"{limits.REDIS_CONNECTIONS_MAX:,}"),
-        (
-            "connections of one address (`connections_per_address`)",
-            f"{limits.HTTP_CONNECTIONS_PER_ADDRESS_MAX:,}",
-            f"{limits.REDIS_CONNECTIONS_PER_ADDRESS_MAX:,}",
-        ),
-        (
-            "time",
-            f"body {limits.HTTP_BODY_READ_S_MAX:g} s, silence {limits.HTTP_IDLE_S_MAX:g} s",
-            f"answers not read {limits.REDIS_WRITE_S_MAX:g} s",
-        ),
-        (
-            "watches; what one has not read",
-            f"{limits.WATCHES_MAX:,}; {limits.WATCH_QUEUE_CHANGES_MAX:,} changes "
-            f"or {mib(limits.WATCH_QUEUE_BYTES_MAX)}",
-            f"channels {limits.REDIS_CHANNELS_MAX:,}, patterns {limits.REDIS_SUBSCRIPTIONS_MAX} a connection",
-        ),
-    ],
-)
-def test_protocol_limits_match_the_page(row_title: str, http: str, redis: str) -> None:
-    cells = f"| {row_title} | {http} | {redis} |"
-    assert cells.replace("  ", " ") in PAGE
+def table_of(protocol: str) -> str:
+    (table,) = (paragraph for paragraph in PAGE.split("\n\n") if paragraph.startswith(f"| {protocol} |"))
+    return table
+
+
+@pytest.mark.parametrize("row", HTTP_LIMITS)
+def test_http_limit_matches_the_page(row: str) -> None:
+    assert f"| {row} | {HTTP_LIMITS[row]} |" in table_of("HTTP")
+
+
+@pytest.mark.parametrize("row", REDIS_LIMITS)
+def test_redis_limit_matches_the_page(row: str) -> None:
+    assert f"| {row} | {REDIS_LIMITS[row]} |" in table_of("Redis")
+
+
+def test_connections_per_address_match_the_page() -> None:
+    http = limits.HTTP_CONNECTIONS_PER_ADDRESS_MAX
+    redis = limits.REDIS_CONNECTIONS_PER_ADDRESS_MAX
+    assert f"One address may hold {http:,} HTTP and {redis:,} Redis connections" in PAGE
 
 
 def test_memory_budget_matches_the_page() -> None:
