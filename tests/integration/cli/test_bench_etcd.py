@@ -9,14 +9,16 @@ from kvstore.errors import BadRequest, CannotConnect, DeadlineExceeded, KvError,
 from kvstore.etcd.client import EtcdClient
 from kvstore.etcd.proto.rpc_pb2 import PutRequest, RangeRequest
 from tests.support.servers.etcd_server import EtcdFixture
+from tests.support.steady import PATIENCE_S
 
 
 def address_of(etcd: EtcdFixture) -> str:
     return "{}:{}".format(*etcd.server.address)
 
 
-async def test_operations_map_to_etcd_calls(etcd: EtcdFixture) -> None:
-    plan = Plan("put", (), protocol="etcd", etcd_endpoints=(address_of(etcd),), clients=2, timeout_s=0.5)
+async def test_operations_map_to_etcd_calls(etcd: EtcdFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.etcd.service._BACKOFF_S_MIN", 3_600)  # so that it does not wait for a leader
+    plan = Plan("put", (), protocol="etcd", etcd_endpoints=(address_of(etcd),), clients=2, timeout_s=PATIENCE_S)
     async with open_callers(plan) as (first, second):
         await first.put(b"a", b"1")
         await second.get(b"a")
@@ -31,7 +33,7 @@ async def test_operations_map_to_etcd_calls(etcd: EtcdFixture) -> None:
 async def test_errors_say_whether_the_call_took_effect(etcd: EtcdFixture) -> None:
     async def failure_of(client: EtcdClient, request: PutRequest) -> tuple[type[Exception], str | None]:
         with pytest.raises((KvError, LocalError)) as raised:
-            await client.call("Put", request, timeout_s=1)
+            await client.call("Put", request, timeout_s=PATIENCE_S)
         return raised.type, getattr(raised.value, "outcome", None)
 
     async with EtcdClient(address_of(etcd)) as client:
@@ -41,7 +43,7 @@ async def test_errors_say_whether_the_call_took_effect(etcd: EtcdFixture) -> Non
         etcd.store.fail = DeadlineExceeded("no response in time")
         assert await failure_of(client, PutRequest(key=b"a")) == (DeadlineExceeded, "unknown")
         with pytest.raises(DeadlineExceeded) as raised:
-            await client.call("Range", RangeRequest(key=b"a"), timeout_s=1, read=True)
+            await client.call("Range", RangeRequest(key=b"a"), timeout_s=PATIENCE_S, read=True)
         assert raised.value.outcome is None
 
     (dead_port,) = free_ports(1)

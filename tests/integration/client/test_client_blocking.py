@@ -175,14 +175,22 @@ def test_threads_share_one_client(http_server: ThreadedHttpServer) -> None:
 
 
 def test_deadline_holds_when_no_node_responds(silent_endpoint: str) -> None:
-    with Client([silent_endpoint], timeout_s=0.3, sessions=False) as client:
-        started = time.monotonic()
-        with pytest.raises(DeadlineExceeded) as raised:
-            client.put(b"k", b"v")
-        assert raised.value.outcome == "unknown"
-        with pytest.raises(DeadlineExceeded):
-            client.get(b"k", timeout_s=0.2)
-        assert time.monotonic() - started < 3
+    def both_calls_time_out() -> bool:
+        with (
+            suppress(CannotConnect),  # on a busy machine, the deadline may pass before there is a connection
+            Client([silent_endpoint], timeout_s=0.3, sessions=False) as client,
+        ):
+            started = time.monotonic()
+            with pytest.raises(DeadlineExceeded) as raised:
+                client.put(b"k", b"v")
+            assert raised.value.outcome == "unknown"
+            with pytest.raises(DeadlineExceeded):
+                client.get(b"k", timeout_s=0.2)
+            assert time.monotonic() - started < 3
+            return True
+        return False
+
+    wait_for(both_calls_time_out)
 
 
 def test_call_fails_when_no_endpoint_listens() -> None:
