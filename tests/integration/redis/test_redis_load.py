@@ -4,6 +4,7 @@ import asyncio
 from unittest import mock
 
 import pytest
+from hiredis import pack_command
 
 from kvstore import limits
 from kvstore.errors import Overloaded
@@ -133,8 +134,15 @@ async def test_concurrent_expensive_reads_run_in_separate_loop_iterations(server
         await redis(*command)
 
     clients = [await server.connect() for _ in range(10)]
+    await eventually(lambda: len(server.server.sessions()) == 1 + len(clients))
+    request = pack_command(tuple(" ".join(command).split()))
+
+    # The reads bypass their sockets to arrive together. A late one may share a turn with the head of the queue (SL3).
     with TurnMeter() as ten:
-        await asyncio.gather(*(client(*command) for client in clients))
+        for client in clients:
+            server.server_side(client).data_received(request)
+        await asyncio.gather(*(client.read() for client in clients))
+
     assert limits.TURN_ITEMS_MAX < one.longest <= ten.longest < 2 * one.longest
 
 
