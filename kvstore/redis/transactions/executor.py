@@ -149,7 +149,7 @@ class _Attempts:
     @property
     def is_group(self) -> bool:
         """Whether these are several independent calls. Those have a Deadline each; a transaction has one for all."""
-        return self.calls[0].context.deadline is not self.calls[-1].context.deadline
+        return len(self.calls) > 1 and self.calls[0].context.deadline is not self.calls[-1].context.deadline
 
 
 class Executor:
@@ -434,13 +434,15 @@ class Executor:
         return [reply.resolve(results) if type(reply) is Deferred else reply for reply in replies]
 
     def _would_share_reserve(self, view: View) -> bool:
-        """Whether a full store would admit other changes of `view` only because of its pops.
+        """Whether a full store would admit the changes of one call only because another call pops.
 
         What a batch records beside a pop may use the consumers' reserve (`kvstore.node.admission.quota`). In a group,
         that would let producers use it up.
         """
-        roles = {STEPS[type(step)].quota_role for step in view.steps}
-        if not {QuotaRole.POP, QuotaRole.BOOKKEEPING} <= roles:
+        roles_by_call = [{STEPS[step_type].quota_role for step_type in types} for types in view.step_types if types]
+        has_consumer = any(QuotaRole.POP in roles for roles in roles_by_call)
+        has_producer = any(QuotaRole.BOOKKEEPING in roles and QuotaRole.POP not in roles for roles in roles_by_call)
+        if not (has_consumer and has_producer):
             return False
 
         machine = self._store.machine
@@ -501,6 +503,7 @@ class Executor:
         """A view with the changes of the calls, and their replies."""
         calls = attempts.calls
         aborted = attempts.aborted
+        is_group = attempts.is_group
         await slices.take(min(_CALL_ITEMS * len(calls), limits.SLICE_ITEMS_MAX))
         view = self.new_view(attempts.level, known_ttls)
         self._guard_watched_keys(view, attempts.watched)
@@ -521,18 +524,20 @@ class Executor:
                 try:
                     reply = await reply
                 except QueueTimeout as timeout:
-                    if not attempts.is_group:
+                    if not is_group:
                         raise  # a transaction is refused as a whole
                     reply = timeout.reply
                     aborted[position] = reply
                 except ScriptAborted as error:
-                    if view.met_limit and attempts.is_group:
+                    if view.met_limit and is_group:
                         raise TooMuchWork from None  # the script may have kept retrying the refused command
                     # The view may have some of the script's changes, so begin again without the script.
                     aborted[position] = error.reply
                     return await self._compute(attempts, known_ttls)
-            if view.met_limit and attempts.is_group:
-                raise TooMuchWork  # the calls then run one by one, each with the limits to itself
+            if is_group:
+                if view.met_limit:
+                    raise TooMuchWork  # the calls then run one by one, each with the limits to itself
+                view.step_types.append(set())
             replies.append(reply)
 
         if not may_pause:  # the later calls have taken no slice, so charge this turn afterwards
@@ -601,8 +606,7 @@ class Executor:
 
 def _guards_cover_reads(attempts: _Attempts, view: View) -> bool:
     """Whether a guard fails after any change of what the calls have read. Call it before the state can change."""
-    if attempts.level is Level.ONE:  # guards do not see pending writes
-        return False
+    # Guards do not see pending writes, but no script runs at level ONE.
     if attempts.watched or view.maybe_stale:
         return False
     # Only a stream's guard has a mark. It still holds if the stream is removed over HTTP and gets the same ids again.

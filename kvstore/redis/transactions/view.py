@@ -223,6 +223,8 @@ class View:
 
         # The outcome of the commands, which the executor reads.
         self.steps: list[Step] = []
+        self.step_types: list[set[type[Step]]] = [set()]
+        """The types of all added steps, even merged ones. The executor begins a new set for each call of a group."""
         self.writes: dict[bytes, Put | None] = {}
         """The changed strings that no step has touched; None for a deleted one."""
         self.acknowledged: dict[tuple[bytes, bytes], dict[EventId, None]] = {}
@@ -650,6 +652,7 @@ class View:
                 self._must_draft_all = True
             self._last_pop = len(self.steps)
         self.steps.append(step)
+        self.step_types[-1].add(type(step))
 
     # -- the draft
 

@@ -221,3 +221,11 @@ async def test_a_script_sees_the_time_to_live_after_the_expiry_clock_has_caught_
         server.store.now_ms += 50_000
 
     assert await reply_after_catching_up(server.store, redis, "return redis.call('PTTL', 'k')", advance_clock) == 10_000
+
+
+async def test_a_script_that_only_reads_is_refused_at_level_one(redis):
+    await redis("KV.LEVEL one")
+
+    assert (await redis("EVAL return(1) 0")).startswith("-LEVELONE")
+    assert await redis("MULTI") == "OK"
+    assert (await redis("EVAL return(1) 0")).startswith("-LEVELONE")

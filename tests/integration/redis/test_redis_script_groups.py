@@ -11,11 +11,13 @@ from kvstore.model.settings import database_bytes_max
 from kvstore.redis.deadline import Deadline
 from kvstore.state.effects import work
 from tests.support.servers.redis_server import TextRedisFixture, send_as_group
+from tests.support.steady import eventually
 
 pytest.importorskip("lupa")
 
 LARGE_BYTES = 900_000
 COUNT = "return redis.call('INCR', 'count')"
+POP_AND_RECORD = "return redis.call('HSET', 'taken', redis.call('LPOP', 'k'), 1)"
 PUSH_LARGE = f"redis.call('RPUSH', 'k', string.rep('x', {LARGE_BYTES}))"
 OVERSIZED = f"for _ = 1, 5 do {PUSH_LARGE} end"
 
@@ -194,6 +196,25 @@ async def test_consumers_of_a_full_store_still_share_a_commit(server, redis):
     assert write_count(server) == 1
 
 
+@pytest.mark.parametrize(
+    ("last_script", "commits"),
+    [
+        pytest.param(POP_AND_RECORD, 1, id="consumer"),
+        pytest.param("return redis.call('LLEN', 'k')", 1, id="reader"),
+        pytest.param("return redis.call('HSET', 'taken', 'new', 1)", 3, id="producer"),
+    ],
+)
+async def test_only_a_producer_splits_consumers_that_record_their_jobs(server, redis, last_script, commits):
+    await redis("RPUSH k a b c")
+    server.store.data_bytes_max = 1
+    server.store.calls.clear()
+
+    replies = await run_group(server, [POP_AND_RECORD, POP_AND_RECORD, last_script])
+
+    assert replies == [1, 1, 1]
+    assert write_count(server) == commits
+
+
 async def test_script_that_hangs_after_an_error_does_not_share_the_bound_on_work(server, redis, monkeypatch):
     await redis("RPUSH", "k", *range(1_000))
     monkeypatch.setattr(limits, "ATOMIC_BATCH_WORK_UNITS_MAX", 10 * work.CHANGE_COST)
@@ -210,3 +231,16 @@ async def test_script_is_refused_if_its_key_stays_locked(server, redis, monkeypa
 
     async with server.server._services.executor.key_locks.hold([b"k"]):
         assert "CONTENDED" in await redis("EVAL", COUNT, 1, "k")
+
+
+async def test_split_group_skips_the_script_of_a_client_that_has_left(server, monkeypatch):
+    monkeypatch.setattr(limits, "CLOSED_CLIENT_WAIT_S_MAX", 0.0)
+    server.store.gate = asyncio.Event()
+    first, departed, last, _ = await start_group(server, [COUNT, COUNT, COUNT, OVERSIZED])
+    await server.store.entered.wait()  # the first is being written alone
+
+    departed.close()
+    await eventually(lambda: any(connection._eof for connection in server.server._connections))
+    server.store.gate.set()
+
+    assert [await first.read(), await last.read()] == [1, 2]
