@@ -93,7 +93,10 @@ def _print_problems(label: str, problems: list[Problem]) -> None:
     """Print each reason once: a file in the wrong format has the same error in every line."""
     reasons: dict[str, list[str]] = {}
     for problem in problems:
-        reasons.setdefault(problem.reason, []).append(problem.where)
+        place = problem.where
+        if problem.source_key:
+            place += f": key '{printable(problem.source_key, width=limits.KEY_BYTES_MAX)}'"
+        reasons.setdefault(problem.reason, []).append(place)
 
     for reason, places in list(reasons.items())[:_LISTED_MAX]:
         more = f" (and {len(places) - 1:,} more, which -o json lists)" if len(places) > 1 else ""

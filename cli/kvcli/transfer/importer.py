@@ -8,6 +8,7 @@ A batch is sent when it is full or nothing else is in flight, so slow input is w
 """
 
 import asyncio
+import base64
 import random
 import secrets
 import time
@@ -106,21 +107,27 @@ class Summary:
             "seconds": round(self.seconds, 3),
             "retries": self.retries,
             "longest_pause_seconds": round(self.longest_pause_s, 3),
-            "skipped": [
-                {"where": problem.where, "reason": problem.reason} for problem in self.problems if problem.by_rule
-            ],
-            "failed": [
-                {"where": problem.where, "reason": problem.reason} for problem in self.problems if not problem.by_rule
-            ],
+            "skipped": [_problem_json(problem) for problem in self.problems if problem.by_rule],
+            "failed": [_problem_json(problem) for problem in self.problems if not problem.by_rule],
             "expired": self.expired,
             "verified": comparison.equal if self.comparison else None,
-            "different": [{"where": problem.where, "reason": problem.reason} for problem in comparison.different],
+            "different": [_problem_json(problem) for problem in comparison.different],
             "extra": [printable(info.key) for info in comparison.extra],
             "deleted": comparison.deleted,
             "unchecked": comparison.unchecked,
             "shortened": self.shortened,
             "ignored": dict(self.ignored),
         }
+
+
+def _problem_json(problem: Problem) -> dict[str, str]:
+    fields = {"where": problem.where, "reason": problem.reason}
+    if problem.source_key:
+        try:
+            fields["key"] = problem.source_key.decode()
+        except UnicodeDecodeError:
+            fields["key_base64"] = base64.b64encode(problem.source_key).decode()
+    return fields
 
 
 class Importer:
@@ -357,7 +364,9 @@ class Importer:
                 continue  # it is restored instead
             elif result.exit_code == Exit.INVALID:
                 self._failed.add(item.key)
-                self.summary.problems.append(Problem(item.where, str(result), by_rule=False))
+                self.summary.problems.append(
+                    Problem(item.where, str(result), by_rule=False, source_key=item.source_key)
+                )
             else:
                 to_retry.append(item)
                 if result.exit_code == Exit.UNKNOWN:

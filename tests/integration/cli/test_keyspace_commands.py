@@ -8,12 +8,14 @@ import shutil
 import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import NamedTuple
 
 import msgpack
 import pytest
 
 from kvcli import limits as cli_limits
 from kvcli import main
+from kvcli.exit_codes import Exit
 from kvcli.transfer import verification
 from kvcli.transfer.records import decode_item
 from kvcli.transfer.redis_source import parse_url
@@ -47,6 +49,11 @@ KEYS = [
 ]
 
 
+class Printed(NamedTuple):
+    out: str
+    err: str
+
+
 @pytest.fixture
 def store() -> MemoryStore:
     store = new_store()
@@ -58,11 +65,11 @@ def store() -> MemoryStore:
 async def kv(store: MemoryStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]):
     """Runs a command in a thread, checks its exit code, and returns its output and its messages."""
 
-    async def kv(line: str, code: int = 0) -> tuple[str, str]:
+    async def kv(line: str, code: int = Exit.OK) -> Printed:
         exit_code = await asyncio.to_thread(main.run, shlex.split(line))
         out, err = capfd.readouterr()
         assert exit_code == code, (out, err)
-        return out, err
+        return Printed(out, err)
 
     async with serving(store) as client:
         monkeypatch.chdir(tmp_path)
@@ -103,9 +110,9 @@ async def test_get_shows_type_size_and_contents(kv) -> None:
     assert err.startswith("kv: 'user' is a hash of 1 field, ")
     assert err.endswith("expires in 10h\n")
 
-    assert [(await kv(f"get {key}"))[0] for key in ("ranking", "events")] == ["ada\t1.5\nbob\t2\n", "1-1\tf=v\n"]
-    assert "has no history" in (await kv("get queue --revision 1", code=1))[1]
-    assert "does not exist" in (await kv("get absent", code=1))[1]
+    assert [(await kv(f"get {key}")).out for key in ("ranking", "events")] == ["ada\t1.5\nbob\t2\n", "1-1\tf=v\n"]
+    assert "has no history" in (await kv("get queue --revision 1", code=Exit.ABSENT)).err
+    assert "does not exist" in (await kv("get absent", code=Exit.ABSENT)).err
 
 
 async def test_listing_strings_mentions_keys_of_other_types(kv) -> None:
@@ -128,13 +135,13 @@ async def test_export_contains_all_keys_except_held_locks(kv, store: MemoryStore
     lease = apply(store, commands.grant(HOUR_MS)).revision
     apply(store, commands.put(b"nightly/" + file_format.encode() % lease, b"", None, None, lease))
 
-    assert "left out 1 key of held locks or elections, such as 'nightly/" in (await kv("export --strict file"))[1]
+    assert "left out 1 key of held locks or elections, such as 'nightly/" in (await kv("export --strict file")).err
     await kv("import file --prefix copy/")
     assert typed_values(store, b"copy/") == expected
 
 
 async def test_importers_that_know_only_strings_refuse_the_new_records(kv) -> None:
-    records = [json.loads(line) for line in (await kv("export"))[0].splitlines()]
+    records = [json.loads(line) for line in (await kv("export")).out.splitlines()]
     assert {"key": "plain", "value": "1"} in records
     for record in records:
         for file_format in () if record["key"] == "plain" else (None, "ndjson", "etcd", "consul"):
@@ -149,8 +156,10 @@ async def test_string_only_format_warns_and_fails_with_strict(kv, option: str) -
     assert "warning: left out 1 stream, 1 list, 1 zset, 1 set and 1 hash" in err
     assert "warning: 1 key with a time to live will not expire" in err
 
-    assert "'events' is a stream" in (await kv(f"export {option} --strict file", code=7))[1]
-    assert "'session' has a time to live" in (await kv(f"export {option} --strict --prefix s file", code=7))[1]
+    assert "'events' is a stream" in (await kv(f"export {option} --strict file", code=Exit.INVALID)).err
+    assert (
+        "'session' has a time to live" in (await kv(f"export {option} --strict --prefix s file", code=Exit.INVALID)).err
+    )
     assert not Path("file").exists()
 
 
@@ -162,7 +171,7 @@ async def test_an_export_of_an_older_cluster_has_its_strings_and_warns(kv, monke
     monkeypatch.setattr(AsyncClient, "dump", route_not_found)
     out, err = await kv("export")
     assert (len(out.splitlines()), "warning: the cluster is older than 0.11" in err) == (2, True)
-    await kv("export --strict", code=7)
+    await kv("export --strict", code=Exit.INVALID)
 
 
 async def test_an_import_replaces_other_types_and_skips_expired_keys(kv, store: MemoryStore) -> None:
@@ -172,7 +181,7 @@ async def test_an_import_replaces_other_types_and_skips_expired_keys(kv, store: 
         {"key": "old", "type": "string", "expires_at_ms": 1.0, "value": ["x"]},
     )
 
-    summary = json.loads((await kv("import file -o json"))[0])
+    summary = json.loads((await kv("import file -o json")).out)
 
     assert (summary["keys"], summary["expired"]) == (2, 1)
     assert store.machine.get(b"queue").value == b"now a string"
@@ -208,7 +217,7 @@ async def test_a_file_with_an_invalid_record_imports_nothing(
 ) -> None:
     before = typed_values(store)
     write_lines({"key": "first", "value": "1"}, {"key": "k", **record})
-    assert message in (await kv("import file", code=7))[1]
+    assert message in (await kv("import file", code=Exit.INVALID)).err
     assert typed_values(store) == before
 
 
@@ -234,34 +243,34 @@ async def test_delete_reports_skipped_types_and_all_types_flag_deletes_them(
     kv, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "DELETE_PART_KEYS_MAX", 2)
-    assert "'queue' is a list; --all-types deletes it" in (await kv("delete queue", code=1))[1]
+    assert "'queue' is a list; --all-types deletes it" in (await kv("delete queue", code=Exit.ABSENT)).err
     assert await kv("delete queue --all-types") == ("1 key removed\n", "")
-    await kv("delete queue --all-types", code=1)
+    await kv("delete queue --all-types", code=Exit.ABSENT)
 
     out, err = await kv("delete --start s")
     assert (out.startswith("1 key removed"), "not removed: 2 collections in this range" in err) == (True, True)
 
     fill(store, KeyPart(b"second", "string", [b"2"]))
     store.machine._contents.settings[CHANGES_MAX] = 1
-    assert "add --all-types" in (await kv("delete --prefix '' --yes", code=7))[1]
-    assert (await kv("delete --prefix '' --all-types --dry-run"))[0] == "6 keys would be removed\n"
+    assert "add --all-types" in (await kv("delete --prefix '' --yes", code=Exit.INVALID)).err
+    assert (await kv("delete --prefix '' --all-types --dry-run")).out == "6 keys would be removed\n"
     assert await kv("delete --prefix '' --all-types --yes") == ("6 keys removed\n", "")
     assert contents(store.machine) == {}
 
 
 async def test_du_shows_databases_prefixes_and_the_largest_keys(kv, store: MemoryStore) -> None:
     fill(store, KeyPart(b"__db1__:celery:queue", "list", [bytes(1 << 20)]))
-    rows = [line.split() for line in (await kv("du --limit 1"))[0].splitlines()]
+    rows = [line.split() for line in (await kv("du --limit 1")).out.splitlines()]
     assert rows[0] == ["8", "keys,", "1.0", "MiB"]
     assert ["1", "1", "1.0", "MiB", "99%"] in rows
     assert ["__db1__:celery:*", "1", "1.0", "MiB", "99%"] in rows
     assert rows[-1] == ["__db1__:celery:queue", "list", "1", "1.0", "MiB", "-"]
 
-    usage = json.loads((await kv("du -o json"))[0])
+    usage = json.loads((await kv("du -o json")).out)
     assert usage["memory_bytes"] == store.machine.data_bytes + store.machine.uncounted_bytes
 
     await kv("settings set db1_bytes_max 8MiB")
-    assert ["1", "1", "1.0", "MiB", "99%", "8.0", "MiB"] in [line.split() for line in (await kv("du"))[0].splitlines()]
+    assert ["1", "1", "1.0", "MiB", "99%", "8.0", "MiB"] in [line.split() for line in (await kv("du")).out.splitlines()]
 
 
 async def test_backup_counts_keys_of_all_types_and_they_can_be_extracted(
@@ -272,12 +281,12 @@ async def test_backup_counts_keys_of_all_types_and_they_can_be_extracted(
     expected = typed_values(store)
 
     for command in ("save", "verify"):
-        assert "7 keys (2 strings, 4 collections and 1 stream)" in (await kv(f"snapshot {command} backup"))[0]
-    assert (await kv("snapshot get backup ranking"))[0] == "ada\t1.5\nbob\t2\n"
-    assert "4 collections and 1 stream" in (await kv("snapshot get backup '' --prefix"))[1]
-    assert "the time to live of 1 string is not included" in (await kv("snapshot get backup session -o json"))[1]
+        assert "7 keys (2 strings, 4 collections and 1 stream)" in (await kv(f"snapshot {command} backup")).out
+    assert (await kv("snapshot get backup ranking")).out == "ada\t1.5\nbob\t2\n"
+    assert "4 collections and 1 stream" in (await kv("snapshot get backup '' --prefix")).err
+    assert "the time to live of 1 string is not included" in (await kv("snapshot get backup session -o json")).err
 
-    Path("file").write_text((await kv("snapshot get backup '' --prefix --all-types -o json"))[0])
+    Path("file").write_text((await kv("snapshot get backup '' --prefix --all-types -o json")).out)
     await kv("import file --prefix copy/")
     assert {key: (value, bool(ttl)) for key, (value, ttl) in typed_values(store, b"copy/").items()} == {
         key: (value, bool(ttl)) for key, (value, ttl) in expected.items()
@@ -300,14 +309,14 @@ async def test_a_backup_of_a_newer_cluster_is_saved_without_verification(
     kind, header = msgpack.unpackb(first)
     store.backup_bytes = backup_of([msgpack.packb((kind, header | change)), *rest], tmp_path)
 
-    _, err = await kv("snapshot save backup", code=0 if newer else 7)
+    _, err = await kv("snapshot save backup", code=Exit.OK if newer else 7)
     assert Path("backup").exists() == newer
     if newer:
         assert "saved but not verified. The cluster is newer than this kv" in err
         assert Path("backup").read_bytes() == store.backup_bytes
-        assert "A newer version of kvstore has written" in (await kv("snapshot verify backup", code=7))[1]
+        assert "A newer version of kvstore has written" in (await kv("snapshot verify backup", code=Exit.INVALID)).err
         store.backup_bytes = store.backup_bytes[:-9]
-        assert "cannot be used" in (await kv("snapshot save backup", code=7))[1]
+        assert "cannot be used" in (await kv("snapshot save backup", code=Exit.INVALID)).err
 
 
 async def test_records_keep_their_databases_and_times_to_live(kv, store: MemoryStore) -> None:
@@ -325,8 +334,8 @@ async def test_records_keep_their_databases_and_times_to_live(kv, store: MemoryS
         {"key": "never", "value": "x", "ttl": 0},
     )
 
-    assert "would merge the databases 0 and 2" in (await kv("import file --database 1", code=7))[1]
-    assert "warning" not in (await kv("import file --prefix c/"))[1]
+    assert "would merge the databases 0 and 2" in (await kv("import file --database 1", code=Exit.INVALID)).err
+    assert "warning" not in (await kv("import file --prefix c/")).err
 
     hours = {key: ttl for (key, _), (_, ttl) in typed_values(store).items() if b"c/" in key}
     assert hours == {
@@ -338,7 +347,7 @@ async def test_records_keep_their_databases_and_times_to_live(kv, store: MemoryS
         b"c/never": None,
     }
     assert [store.machine.get(key).value for key in (b"c/color", b"__db2__:c/color")] == [b"red", b"blue"]
-    assert (await kv("get __db3__:c/cart"))[0] == "tea\t2\n"
+    assert (await kv("get __db3__:c/cart")).out == "tea\t2\n"
 
     write_lines(dumped(40, "color", -1, "string", "green"))
     await kv("import file --database 4")
@@ -353,7 +362,7 @@ async def test_every_reply_of_pttl_is_a_valid_ttl_ms(kv, store: MemoryStore, con
     replies = {"p/never": -1, "p/gone": -2, "p/hour": HOUR_MS, "p/year 9999": 250_000_000_000_000}
     write_lines(*({"key": key, "ttl_ms": ttl_ms, **contents} for key, ttl_ms in replies.items()))
 
-    summary = json.loads((await kv("import file -o json"))[0])
+    summary = json.loads((await kv("import file -o json")).out)
     assert (summary["expired"], summary["shortened"]) == (1, 1)
     hours = {key: ttl for (key, _), (_, ttl) in typed_values(store, b"p/").items()}
     assert hours == {b"never": None, b"hour": 1, b"year 9999": 36_600 * 24}
@@ -365,7 +374,7 @@ async def test_members_that_are_not_stored_get_a_warning(kv) -> None:
         {"key": "b", "flags": 0, "value": "eA=="},
         {"key": "c", "value": "x", "version": 3, "TTL": 5},
         {"key": "d", "type": "list", "value": ["x"] * 1_001, "TTL": 5},
-        json.loads((await kv("get plain -o json"))[0]),
+        json.loads((await kv("get plain -o json")).out),
     )
 
     out, err = await kv("import file -o json")
@@ -380,21 +389,23 @@ LIST_RECORD = {"key": "/config/7", "type": "list", "value": ["a"]}
 @pytest.mark.parametrize(
     ("record", "code"),
     [
-        pytest.param(ETCD_RECORD | {"value": "eHh4" * 400_000}, 7, id="too large"),
-        pytest.param(ETCD_RECORD | {"lease": 5}, 0, id="leased"),
-        pytest.param(ETCD_RECORD | {"value": "?"}, 7, id="invalid value"),
-        pytest.param({"Key": "/config/7", "Flags": 0, "Value": "?"}, 7, id="invalid value of Consul"),
-        pytest.param(LIST_RECORD | {"ttl": "soon"}, 7, id="invalid time to live"),
-        pytest.param(LIST_RECORD | {"part": 1}, 7, id="first part missing"),
-        pytest.param(LIST_RECORD | {"more": True}, 7, id="last part missing"),
+        pytest.param(ETCD_RECORD | {"value": "eHh4" * 400_000}, Exit.INVALID, id="too large"),
+        pytest.param(ETCD_RECORD | {"lease": 5}, Exit.OK, id="leased"),
+        pytest.param(ETCD_RECORD | {"value": "?"}, Exit.INVALID, id="invalid value"),
+        pytest.param({"Key": "/config/7", "Flags": 0, "Value": "?"}, Exit.INVALID, id="invalid value of Consul"),
+        pytest.param(LIST_RECORD | {"ttl": "soon"}, Exit.INVALID, id="invalid time to live"),
+        pytest.param(LIST_RECORD | {"part": 1}, Exit.INVALID, id="first part missing"),
+        pytest.param(LIST_RECORD | {"more": True}, Exit.INVALID, id="last part missing"),
     ],
 )
 async def test_import_names_the_key_of_a_skipped_record(kv, record: dict, code: int) -> None:
     write_lines({"kvs": [{"key": "first", "value": "1"}, record]})
 
-    _, messages = await kv("import file --skip-leased --prefix copy", code=code)
+    out, messages = await kv("import file --skip-leased --prefix copy -o json", code=code)
 
     assert "file:1: key '/config/7': " in messages
+    (problem,) = json.loads(out)["skipped" if code == Exit.OK else "failed"]
+    assert (problem["where"], problem["key"]) == ("file:1", "/config/7")
 
 
 async def test_counts_of_a_stream_beyond_64_bits_are_capped_in_replies_and_exports(kv, monkeypatch) -> None:
@@ -438,7 +449,7 @@ async def test_counts_of_a_stream_beyond_64_bits_are_capped_in_replies_and_expor
 async def test_data_files_of_other_stores_are_recognized(kv, head: bytes, command: str) -> None:
     Path("file").write_bytes(head)
     for line in ("import file", "snapshot verify file", "snapshot restore file --data-dir new"):
-        assert command in (await kv(line, code=7))[1]
+        assert command in (await kv(line, code=Exit.INVALID)).err
 
 
 @pytest.mark.parametrize(
@@ -452,7 +463,7 @@ async def test_data_files_of_other_stores_are_recognized(kv, head: bytes, comman
     ],
 )
 async def test_no_message_shows_the_password_of_a_url(kv, line: str) -> None:
-    assert "ter2" not in (await kv(line, code=2))[1]
+    assert "ter2" not in (await kv(line, code=Exit.USAGE)).err
 
 
 # -- from Redis
@@ -502,7 +513,7 @@ async def test_an_import_from_redis_copies_all_types(
     kv, store: MemoryStore, redis: str, chunk: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cli_limits, "IMPORT_REDIS_ELEMENTS_MAX", chunk)
-    assert "verified: 8 keys are equal" in (await kv(f"import redis://{redis}/1"))[1]
+    assert "verified: 8 keys are equal" in (await kv(f"import redis://{redis}/1")).err
 
     copied = typed_values(store, b"__db1__:")
     assert copied[b"session", "string"] == (b"ada", 10)
@@ -530,7 +541,7 @@ async def test_verification_finds_every_kind_of_difference(
         return await compare(*arguments)
 
     monkeypatch.setattr(verification, "compare", compare_after_changes)
-    summary = json.loads((await kv(f"import redis://{redis}/1 -o json", code=7))[0])
+    summary = json.loads((await kv(f"import redis://{redis}/1 -o json", code=Exit.INVALID)).out)
     assert summary["verified"] == 3
     assert {each["where"]: each["reason"] for each in summary["different"]} == {
         "key 'new'": "it is missing in the copy",
@@ -559,7 +570,7 @@ async def test_keys_that_only_the_copy_has_are_reported_or_deleted(kv, store: Me
     assert "verified" not in err
 
     before = typed_values(store)
-    assert "verified: 5 keys" in (await kv(f"import redis://{redis}/1 --delete-extra --in-flight 2"))[1]
+    assert "verified: 5 keys" in (await kv(f"import redis://{redis}/1 --delete-extra --in-flight 2")).err
     deleted = {key for key, _ in before.keys() - typed_values(store).keys()}
     assert deleted == {b"__db1__:queue", b"__db1__:session", b"__db1__:events"}
 
@@ -581,17 +592,17 @@ async def test_deleting_extra_keys_spares_what_flushdb_spares(kv, store: MemoryS
 )
 async def test_nothing_is_deleted_if_the_source_may_be_one_shard(kv, redis: str, info, monkeypatch) -> None:
     replace_reply(monkeypatch, b"INFO", lambda: info)
-    assert "Redis Cluster" in (await kv(f"import redis://{redis}/1 --delete-extra", code=7))[1]
-    assert "8 keys are equal to the originals, but" in (await kv(f"import redis://{redis}/1"))[1]
+    assert "Redis Cluster" in (await kv(f"import redis://{redis}/1 --delete-extra", code=Exit.INVALID)).err
+    assert "8 keys are equal to the originals, but" in (await kv(f"import redis://{redis}/1")).err
 
 
 @pytest.mark.parametrize("redis", ["redis-server"], indirect=True)
 async def test_a_replica_whose_link_is_down_is_refused(kv, store: MemoryStore, redis: str) -> None:
     await send_commands(redis, f"REPLICAOF 127.0.0.1 {free_ports(1)[0]}")
-    assert "may be out of date" in (await kv(f"import redis://{redis}/1", code=3))[1]
+    assert "may be out of date" in (await kv(f"import redis://{redis}/1", code=Exit.CANNOT_CONNECT)).err
     assert not typed_values(store, b"__db1__:")
 
-    assert "warning: the server is a replica" in (await kv(f"import redis://{redis}/1 --no-verify"))[1]
+    assert "warning: the server is a replica" in (await kv(f"import redis://{redis}/1 --no-verify")).err
     assert len(typed_values(store, b"__db1__:")) == 8
 
 
@@ -611,15 +622,15 @@ async def test_a_hash_whose_fields_expire_differs(kv, redis: str, monkeypatch: p
 
     for chunk in (2, 10_000):
         monkeypatch.setattr(cli_limits, "IMPORT_REDIS_ELEMENTS_MAX", chunk)
-        _, err = await kv(f"import redis://{redis}/1", code=7)
+        _, err = await kv(f"import redis://{redis}/1", code=Exit.INVALID)
         assert ("key 'user': its fields have lost their times to live" in err, "writers" in err) == (True, False)
-    assert "warning: the fields of 1 hash" in (await kv(f"import redis://{redis}/1 --no-verify"))[1]
+    assert "warning: the fields of 1 hash" in (await kv(f"import redis://{redis}/1 --no-verify")).err
 
 
 @pytest.mark.parametrize("redis", ["redis-server"], indirect=True)
 async def test_a_far_deadline_is_shortened_and_no_failure(kv, redis: str) -> None:
     await send_commands(redis, "EXPIREAT plain 253402300799")
-    summary = json.loads((await kv(f"import redis://{redis}/1 -o json"))[0])
+    summary = json.loads((await kv(f"import redis://{redis}/1 -o json")).out)
     assert (summary["verified"], summary["shortened"]) == (8, 1)
 
 
@@ -630,7 +641,7 @@ async def test_eviction_is_named_as_the_cause_of_missing_keys(kv, kv_store, redi
     await kv("settings set db1_bytes_max 100000")
     await kv("settings set db1_evict 1")
 
-    _, err = await kv(f"import redis://{redis}/1", code=7)
+    _, err = await kv(f"import redis://{redis}/1", code=Exit.INVALID)
     assert ("raise db1_bytes_max" in err, "writers" in err) == (True, False)
 
 

@@ -167,6 +167,17 @@ async def test_permanently_refused_write_is_listed_and_import_continues() -> Non
     assert summary.to_json()["failed"] == [{"where": "f:3", "reason": "no"}]
 
 
+@pytest.mark.parametrize(
+    ("source_key", "field"), [(b"old", {"key": "old"}), (b"\xff", {"key_base64": "/w=="})], ids=["text", "binary"]
+)
+async def test_refused_write_is_listed_with_its_key_in_the_file(source_key: bytes, field: dict[str, str]) -> None:
+    client = FakeClient(lambda key, number: BadRequest("no"))
+
+    summary, _ = await run(client, Item(b"renamed", b"v", where="f:1", source_key=source_key))
+
+    assert summary.to_json()["failed"] == [{"where": "f:1", "reason": "no", **field}]
+
+
 async def test_items_skipped_by_a_rule_are_not_failures() -> None:
     summary, _ = await run(FakeClient(), Problem("link", "a symbolic link", by_rule=True), *items(1))
     assert (summary.exit_code, summary.to_json()["complete"]) == (Exit.OK, True)

@@ -471,7 +471,8 @@ class TestNdjson:
     async def test_bad_lines_are_reported_by_number_and_reading_continues(self) -> None:
         source = io.BytesIO(b'{"key":"a","value":"1"}\n\nnonsense\n{"key":"","value":"1"}\n{"key":"b","value":"2"}')
         found = [item async for item in from_file(source, "f")]
-        assert [item.where for item in found] == ["f:1: key 'a'", "f:3", "f:4: key ''", "f:5: key 'b'"]
+        assert [item.where for item in found] == ["f:1", "f:3", "f:4", "f:5"]
+        assert [item.source_key for item in found] == [b"a", b"", b"", b"b"]
         assert [isinstance(item, Item) for item in found] == [True, False, False, True]
 
     async def test_endless_line_is_not_read_into_memory(self, monkeypatch: pytest.MonkeyPatch) -> None:
