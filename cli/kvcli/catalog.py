@@ -46,11 +46,9 @@ COMMANDS: Final[dict[str, Entry]] = {
     "auth": Entry("kvcli.commands.auth:auth", "Enable or disable authentication.", "Access"),
     "user": Entry("kvcli.commands.user:user", "Add and remove users, give them roles.", "Access"),
     "role": Entry("kvcli.commands.role:role", "Add and remove roles, give them permissions.", "Access"),
-    "token": Entry("kvcli.commands.auth:token", "Get a token for a user and a password.", "Access", brief=True),
+    "token": Entry("kvcli.commands.auth:token", "Get a token for a user and a password.", "Access"),
     "cert": Entry("kvcli.commands.cert:cert", "Create certificates for nodes and clients.", "Access"),
-    "keyring": Entry(
-        "kvcli.commands.keyring:keyring", "Create and rotate keys for encryption at rest.", "Access", brief=True
-    ),
+    "keyring": Entry("kvcli.commands.keyring:keyring", "Create and rotate keys for encryption at rest.", "Access"),
     "agent": Entry("kvcli.commands.agent:agent", "Run and monitor the services of this host.", "Services"),
     "service": Entry("kvcli.commands.service:service", "List, register and resolve services.", "Services"),
     "deploy": Entry("kvcli.commands.deploy:deploy", "Roll out a new version of a service.", "Services"),
@@ -61,9 +59,7 @@ COMMANDS: Final[dict[str, Entry]] = {
     "stop": Entry("kvcli.commands.lifecycle:stop", "Stop the instances of a service.", "Services", brief=True),
     "start": Entry("kvcli.commands.lifecycle:start", "Start a service that was stopped.", "Services", brief=True),
     "logs": Entry("kvcli.commands.logs:logs", "What services print.", "Services"),
-    "schedule": Entry(
-        "kvcli.commands.schedule:schedule", "Run commands and publish events at due times.", "Services", brief=True
-    ),
+    "schedule": Entry("kvcli.commands.schedule:schedule", "Run commands and publish events at due times.", "Services"),
     "demo": Entry("kvcli.commands.demo:demo", "Demonstrate rolling deployments under load.", "Services", brief=True),
     "completion": Entry(
         "kvcli.commands.completion:completion", "Print a completion script for bash, zsh or fish.", "This tool"

@@ -15,7 +15,8 @@ from kvcli.connection.client_pool import current_pool
 from kvcli.display.standard_streams import open_closed
 from kvcli.exit_codes import Exit, exit_code, explain, notes
 from kvcli.help.cluster_diagnosis import diagnosis_of
-from kvcli.help.pages import CONTEXT, Group
+from kvcli.help.examples import EXAMPLES
+from kvcli.help.pages import COMMON_OPTIONS_HINT, CONTEXT, Group, write_examples
 from kvcli.help.usage_errors import reworded, show_usage
 from kvcli.options import global_options, settings
 from kvcli.process import stop_signals
@@ -39,6 +40,15 @@ class Root(Group):
         module, _, name = entry.where.partition(":")
         command: click.Command = getattr(importlib.import_module(module), name)
         return command
+
+    def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """This page fills a screen, so the hint at the options shares a paragraph with the description."""
+        self.format_usage(ctx, formatter)
+        write_examples(EXAMPLES[""], formatter)
+        formatter.write_paragraph()
+        formatter.write_text(self.help or "")
+        formatter.write_text(COMMON_OPTIONS_HINT)
+        self.write_options(ctx, formatter)
 
     def write_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         groups: dict[str, list[tuple[str, str]]] = {}

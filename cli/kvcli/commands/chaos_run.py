@@ -236,17 +236,22 @@ def print_excuses(counts: Mapping[str, int]) -> None:
     """Print how often each excuse was used, and where the manual explains it."""
     from kvjepsen.checking.excuses import SKIPS, Excuse
 
-    limits: list[list[str]] = []
-    skips: list[list[str]] = []
+    # The lines under each section of the manual. A column for the section would not fit a terminal.
+    limits: dict[str, list[str]] = {}
+    skips: dict[str, list[str]] = {}
     for name, uses in Counter(counts).most_common():
         excuse = Excuse[name.upper()]
-        rows = skips if excuse in SKIPS else limits
-        rows.append([excuse.label, f"{uses:,}", excuse.section])
+        sections = skips if excuse in SKIPS else limits
+        sections.setdefault(excuse.section, []).append(f"{uses:>11,}  {excuse.label}")
 
-    for heading, rows in (("documented limits that were met", limits), ("checks that were skipped", skips)):
-        if rows:
+    for heading, sections in (("documented limits that were met", limits), ("checks that were skipped", skips)):
+        if sections:
             output.write_line("")
-            output.write_rows([heading, "times", "explained in the repository, under docs/"], rows, output_mode())
+            output.write_line(f"{heading}, by the repository's page that explains them:")
+        for section, lines in sections.items():
+            output.write_line(f"  docs/{section}")
+            for line in lines:
+                output.write_line(line)
 
 
 def _caveats(document: dict[str, Any]) -> list[str]:

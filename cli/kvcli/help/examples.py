@@ -15,8 +15,7 @@ EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
     for path, examples in {
         "": (
             ('kv cluster up && eval "$(kv cluster env)"', "three nodes on this machine"),
-            ("kv put greeting hello", "write a value"),
-            ("kv get greeting", "read it, from any node"),
+            ("kv put greeting hello && kv get greeting", "write a value, and read it"),
         ),
         # -- keys
         "put": (

@@ -21,13 +21,14 @@ from kvcli.parsing import negative_numbers, prefixes
 COLUMNS: Final = 80
 LINES_MAX: Final = 50
 CONTEXT: Final[dict[str, Any]] = {"max_content_width": COLUMNS}
+COMMON_OPTIONS_HINT: Final = "Options of every command, such as --endpoints, -o, --timeout: kv help options"
 
 _WIDTH_MIN: Final = 30
 _MARGIN: Final = 2  # the columns that help leaves free at the right
 _COMMENT_AT_MAX: Final = 44  # the comments of examples are aligned after the longest command up to this length
 _METAVARS: Final = {"INTEGER RANGE": "N", "FLOAT RANGE": "X", "INTEGER": "N", "DIRECTORY": "DIR"}
-# A range as click prints it, up to a billion or more. Such a bound only prevents an overflow, so help leaves it out.
-_HUGE_RANGE: Final = r"[\d.]+<=?x<=?\d{10}[\d.]*"
+# A range as click prints it, up to a billion or more. Such a maximum only prevents an overflow, so help omits it.
+_HUGE_RANGE: Final = r"(?P<minimum>[\d.]+)<(?P<or_equal>=?)x<=?\d{10}[\d.]*"
 
 
 class Formatter(click.HelpFormatter):
@@ -177,7 +178,7 @@ def write_page(page: Command, ctx: click.Context, formatter: click.HelpFormatter
     page.write_options(ctx, formatter)
     if any(isinstance(parameter, Common) for parameter in page.params):
         formatter.write_paragraph()
-        formatter.write_text("Options of every command, such as --endpoints, -o, --timeout: kv help options")
+        formatter.write_text(COMMON_OPTIONS_HINT)
 
 
 def write_examples(examples: Sequence[Example], formatter: click.HelpFormatter) -> None:
@@ -210,7 +211,7 @@ def own_options(command: click.Command, ctx: click.Context) -> list[tuple[str, s
     """The usage and help of each option, except the global ones."""
     params = [param for param in command.get_params(ctx) if isinstance(param, click.Option)]
     records = [param.get_help_record(ctx) for param in params if not isinstance(param, Common)]
-    return [(_shorter(usage), _without_huge_range(text)) for usage, text in filter(None, records)]
+    return [(_shorter(usage), _without_huge_maximum(text)) for usage, text in filter(None, records)]
 
 
 def common_options(ctx: click.Context) -> list[tuple[str, str]]:
@@ -225,9 +226,9 @@ def _shorter(usage: str) -> str:
     return usage
 
 
-def _without_huge_range(text: str) -> str:
-    """The range stands in brackets, alone or after the default."""
-    return re.sub(rf" *\[{_HUGE_RANGE}\]|; {_HUGE_RANGE}", "", text)
+def _without_huge_maximum(text: str) -> str:
+    """Turn `1<=x<=4294967295` into `x>=1`, as click prints a range without a maximum."""
+    return re.sub(_HUGE_RANGE, r"x>\g<or_equal>\g<minimum>", text)
 
 
 def _in_short(command: click.Command | None) -> str:

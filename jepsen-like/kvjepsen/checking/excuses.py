@@ -96,7 +96,7 @@ class Excuse(Enum):
     # Random requests
     FAILED_BACKUP = "500 for a backup on a failing disk", "a fault of the server", "reference/http-api.md#errors"
     AUTH_UNKNOWN = "permissions unchecked before a node's first login", "no credentials until it catches up", _AUTH
-    OLD_ROLE = "old role at level one on a lagging node", "keeps the permissions that it last knew", _AUTH
+    OLD_ROLE = "revoked role used at level one on a lagging node", "keeps the permissions that it last knew", _AUTH
 
     # Redis
     LISTING = "KEYS or SCAN not checked as atomic", "`SCAN` is not atomic, nor is `KEYS` for collections"

@@ -4,6 +4,8 @@ import json
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+from kvcli.commands.chaos_run import print_excuses
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.run import Result
 from tests.support.cli.command_tree import kv
 from tests.support.harness.chaos_runs import write_run
@@ -20,7 +22,7 @@ def test_summary_of_a_simulation_counts_the_excuses(monkeypatch):
     monkeypatch.setattr("kvjepsen.simulator.campaigns.simulate", Mock(return_value=result))
     _, shown = kv("chaos", "simulate", "--seeds", "2")
     assert " ".join(shown.split()).endswith(
-        "write at one lost with its disk 6 internals/consistency.md#exceptions-at-level-one"
+        "docs/internals/consistency.md#exceptions-at-level-one 6 write at one lost with its disk"
     )
 
     _, shown = kv("chaos", "simulate", "--seeds", "2", "-o", "json")
@@ -35,9 +37,15 @@ def test_summary_lists_limits_apart_from_skipped_checks(monkeypatch):
 
     _, limits, skips = (" ".join(table.split()) for table in shown.split("\n\n"))
     assert limits.startswith("documented limits that were met")
-    assert limits.endswith("on a lagging node 3 operations/auth.md#when-a-change-takes-effect")
+    assert limits.endswith("auth.md#when-a-change-takes-effect 3 revoked role used at level one on a lagging node")
     assert skips.startswith("checks that were skipped")
-    assert skips.endswith("a disk copy 8 internals/consistency.md#what-is-not-promised")
+    assert skips.endswith("docs/internals/consistency.md#what-is-not-promised 8 checks left out because of a disk copy")
+
+
+def test_every_excuse_fits_a_terminal(capsys):
+    print_excuses({excuse.name.lower(): 1_000_000 for excuse in Excuse})
+
+    assert max(map(len, capsys.readouterr().out.splitlines())) <= 80
 
 
 def test_run_names_the_faults_that_it_never_injected(monkeypatch, tmp_path, capsys):
@@ -59,4 +67,4 @@ def test_summary_of_a_real_run_counts_the_excuses(monkeypatch, tmp_path):
     monkeypatch.setattr("kvjepsen.run.runner.run", Mock(return_value=result))
 
     _, shown = kv("chaos", "run", "--out", str(tmp_path / "new"))
-    assert "job taken again after a fault 2" in " ".join(shown.split())
+    assert "#pops 2 job taken again after a fault" in " ".join(shown.split())

@@ -74,6 +74,9 @@ class TestEveryCommand:
     def test_no_help_has_the_flaw(self, flaw: str) -> None:
         assert [path for path in COMMAND_TREE if re.search(flaw, " ".join(help_of(path).split()))] == []
 
+    def test_huge_range_keeps_its_minimum(self) -> None:
+        assert "[x>=1]" in help_of("watch")
+
     def test_every_command_has_a_group_and_a_summary(self) -> None:
         assert set(EXAMPLES) == set(COMMAND_TREE)
         groups = [entry.group for entry in COMMANDS.values()]
