@@ -6,7 +6,7 @@ from contextlib import nullcontext
 import pytest
 
 from kvjepsen.mutants.rules import MUTANTS
-from kvstore.errors import DeadlineExceeded, Divergence, KvError, MembersUnreachable, PreconditionFailed
+from kvstore.errors import DeadlineExceeded, Divergence, KvError, MembersUnreachable, NoQuorum, PreconditionFailed
 from kvstore.model.commands import MUST_BE_ABSENT
 from kvstore.model.results import Receipt
 from kvstore.node.base.alarms import CLOCK_DRIFT, DIVERGENCE
@@ -34,6 +34,31 @@ from tests.support.store.sim_levels import (
     write,
     write_one,
 )
+
+# -- QUORUM
+
+
+def test_level_quorum_is_served_by_two_of_three_nodes_but_not_by_one(cluster) -> None:
+    leader, near, far = leader_and_followers(cluster)
+
+    cluster.kill(far)
+    written = write(cluster, leader, b"k", b"two alive", QUORUM)
+    assert (written.outcome, written.acked) == ("committed", 2)
+    assert value(cluster, near, b"k", QUORUM) == b"two alive"
+
+    cluster.kill(near)
+    cluster.run_for(2.0)  # the leader steps down
+    with pytest.raises(NoQuorum) as refused:
+        write(cluster, leader, b"k", b"one alive", QUORUM)
+    assert refused.value.outcome == "not_applied"
+    with pytest.raises(NoQuorum):
+        read(cluster, leader, b"k", QUORUM)
+
+    # The node that missed the first write restores the majority, and reads that write.
+    cluster.start(far)
+    cluster.run_for(2.0)
+    assert value(cluster, far, b"k", QUORUM) == b"two alive"
+
 
 # -- ONE against the rest
 
