@@ -210,6 +210,18 @@ def test_leader_takes_few_snapshots_for_a_follower_that_stays_full(live_mib, is_
         assert compaction.taken_total - taken_before == snapshots
 
 
+# The cases (smallest_mib, extra_mib) in which the junk leaves a disk no room for a snapshot of the live data.
+# Only these may need that deleted too. If another case joins them, look for a leak of disk space.
+NO_ROOM_FOR_LIVE_DATA = {
+    (123.5, (40, 20)),
+    (160.5, (ROOMY, 20)),
+    (271.5, (0, 0)),
+    (271.5, (ROOMY, ROOMY)),
+    (275.5, (0, 0)),
+}
+LIVE_SNAPSHOT_BYTES = 2.1 * MIB
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("smallest_mib", [86.5, 123.5, 160.5, 271.5, 275.5])
 @pytest.mark.parametrize("extra_mib", [(0, 0), (40, 20), (ROOMY, 20), (ROOMY, ROOMY)], ids=str)
@@ -218,11 +230,13 @@ def test_all_members_return_on_equal_and_unequal_disks(smallest_mib, extra_mib):
         put_noise(cluster, b"live", mib=2)
         put_noise(cluster, b"junk", int(smallest_mib))
         assert "n3" in full_members(cluster)
+        lacks_room = any(cluster.disks[name].free_bytes("") < LIVE_SNAPSHOT_BYTES for name in NODES)
+        assert lacks_room == ((smallest_mib, extra_mib) in NO_ROOM_FOR_LIVE_DATA)
 
         delete_junk(cluster)
-        cluster.run_for(5.0)
-        if any(cluster.disks[name].free_bytes("") < 2.1 * MIB for name in NODES):
-            delete_junk(cluster, prefix=b"live")  # a snapshot of it does not fit
+        if lacks_room:
+            cluster.run_for(5.0)
+            delete_junk(cluster, prefix=b"live")
 
         assert_all_return(cluster)
 
