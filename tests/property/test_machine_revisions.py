@@ -4,7 +4,7 @@ The model follows the modules' documentation, uses plain dicts, and copies the w
 """
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgpack
 import pytest
@@ -94,13 +94,33 @@ NESTED_TRANSACTIONS = transaction_parts(STEPS).map(lambda parts: (OP_TXN, *parts
 TRANSACTIONS = transaction_parts(STEPS | NESTED_TRANSACTIONS).filter(is_valid_transaction)
 
 
+class Row(NamedTuple):
+    """A key's record, without its stamp."""
+
+    value: bytes
+    create_revision: int
+    mod_revision: int
+    version: int
+    lease: int
+
+
+ABSENT = Row(b"", create_revision=0, mod_revision=0, version=0, lease=0)
+
+
+class Branch(NamedTuple):
+    """The branch that a transaction takes. A nested transaction is a Branch among its steps."""
+
+    succeeded: bool
+    steps: list[Any]
+
+
 class Model:
-    """The keys at every revision: key -> (value, create_revision, mod_revision, version, lease)."""
+    """The keys at every revision."""
 
     def __init__(self) -> None:
-        self.states: list[dict[bytes, tuple[bytes, int, int, int, int]]] = [{}]
+        self.states: list[dict[bytes, Row]] = [{}]
         self.leases: dict[int, int] = {}
-        self.own: set[int] = set()
+        self.implicit_leases: set[int] = set()  # made by a put with a time to live; they end with their last key
         self.next_lease = 1
         self.dropped = 0
 
@@ -109,7 +129,7 @@ class Model:
         return len(self.states) - 1
 
     @property
-    def now(self) -> dict[bytes, tuple[bytes, int, int, int, int]]:
+    def now(self) -> dict[bytes, Row]:
         return self.states[-1]
 
     def change(self, puts: dict[bytes, tuple[bytes, int]], deletes: set[bytes]) -> None:
@@ -121,14 +141,15 @@ class Model:
         revision = self.revision + 1
         state = dict(self.now)
         for key, (value, lease) in puts.items():
-            _, created, _, version, old_lease = state.get(key, (b"", revision, 0, 0, 0))
-            state[key] = (value, created, revision, version + 1, old_lease if lease == KEEP_LEASE else lease)
+            old = state.get(key, ABSENT._replace(create_revision=revision))
+            new_lease = old.lease if lease == KEEP_LEASE else lease
+            state[key] = Row(value, old.create_revision, revision, old.version + 1, new_lease)
         for key in deletes:
             del state[key]
         self.states.append(state)
 
-        for lease in [lease for lease in self.own if not self.keys_of_lease(lease)]:
-            self.own.remove(lease)
+        for lease in [lease for lease in self.implicit_leases if not self.keys_of_lease(lease)]:
+            self.implicit_leases.remove(lease)
             del self.leases[lease]
 
     def keys_in_range(self, start: bytes, end: bytes | None, revision: int | None = None) -> list[bytes]:
@@ -136,7 +157,7 @@ class Model:
         return sorted(key for key in state if key >= start and (end is None or key < end))
 
     def keys_of_lease(self, lease: int) -> list[bytes]:
-        return sorted(key for key, record in self.now.items() if record[4] == lease)
+        return sorted(key for key, record in self.now.items() if record.lease == lease)
 
     # One method for each operation; the result is that of the machine, without `detail`.
 
@@ -150,13 +171,13 @@ class Model:
         ):
             return OpResult(TOO_LARGE, 0, len(self.keys_of_lease(lease)))
         self.change({key: (value, lease)}, set())
-        return OpResult(APPLIED, self.revision, self.now[key][3])
+        return OpResult(APPLIED, self.revision, self.now[key].version)
 
     def put_ttl(self, key: bytes, value: bytes, ttl_ms: int, absent: bool) -> OpResult:
-        _, _, modified, version, old_lease = self.now.get(key, (b"", 0, 0, 0, 0))
+        old = self.now.get(key, ABSENT)
         if absent and key in self.now:
-            return OpResult(PRECONDITION_FAILED, modified, version)
-        freed = old_lease in self.own and self.keys_of_lease(old_lease) == [key]
+            return OpResult(PRECONDITION_FAILED, old.mod_revision, old.version)
+        freed = old.lease in self.implicit_leases and self.keys_of_lease(old.lease) == [key]
         if len(self.leases) - freed == SMALL_LIMITS["leases_max"]:
             return OpResult(FULL, 0, 0, b"leases_max")
 
@@ -164,8 +185,8 @@ class Model:
         self.next_lease += 1
         self.leases[lease] = ttl_ms
         self.change({key: (value, lease)}, set())
-        self.own.add(lease)
-        return OpResult(APPLIED, self.revision, self.now[key][3])
+        self.implicit_leases.add(lease)
+        return OpResult(APPLIED, self.revision, self.now[key].version)
 
     def delete(self, key: bytes) -> OpResult:
         if key not in self.now:
@@ -196,7 +217,7 @@ class Model:
         if target == TARGET_VALUE and record is None:
             return False
 
-        value, created, modified, version, lease = record or (b"", 0, 0, 0, 0)
+        value, created, modified, version, lease = record or ABSENT
         present: Any = [value, version, created, modified, lease][target]
         return bool([present == to, present != to, present < to, present > to][relation])
 
@@ -209,13 +230,14 @@ class Model:
         chosen = self.choose_branch(parts, taken)
         puts: dict[bytes, tuple[bytes, int]] = {}
         deletes: set[bytes] = set()
-        for step in taken:
-            if step[0] == OP_PUT:
-                puts[step[1]] = (step[2], step[3])
-            elif step[0] == OP_DELETE:
-                deletes |= {step[1]} & set(self.now)
-            elif step[0] == OP_DELETE_RANGE:
-                deletes |= set(self.keys_in_range(step[1], step[2]))
+        for kind, key, *arguments in taken:
+            if kind == OP_PUT:
+                value, lease = arguments
+                puts[key] = (value, lease)
+            elif kind == OP_DELETE and key in self.now:
+                deletes.add(key)
+            elif kind == OP_DELETE_RANGE:
+                deletes.update(self.keys_in_range(start=key, end=arguments[0]))
 
         attached = {lease: len(self.keys_of_lease(lease)) for lease in self.leases}
         refusals = []
@@ -233,11 +255,11 @@ class Model:
         if refusals:
             return None, refusals
 
-        answers = self.branch_responses(chosen, puts)
+        answers = self.branch_responses(chosen)
         self.change(puts, deletes)
-        return OpResult(APPLIED, self.revision, int(chosen[0])), answers
+        return OpResult(APPLIED, self.revision, int(chosen.succeeded)), answers
 
-    def choose_branch(self, parts: Any, taken: list[Any]) -> Any:
+    def choose_branch(self, parts: Any, taken: list[Any]) -> Branch:
         comparisons, then, otherwise = parts
         succeeded = all(self.comparison_holds(each) for each in comparisons)
 
@@ -248,37 +270,41 @@ class Model:
             else:
                 taken.append(step)
                 steps.append(step)
-        return succeeded, steps
+        return Branch(succeeded, steps)
 
-    def response_bytes(self, chosen: Any) -> int:
+    def response_bytes(self, chosen: Branch) -> int:
         """The accounted size of the responses: 80 bytes per step and record, plus the keys of ranges and all values."""
         total = 0
-        for step in chosen[1]:
+        for step in chosen.steps:
             total += 80
-            if isinstance(step[0], bool):
+            if isinstance(step, Branch):
                 total += self.response_bytes(step)
-            elif step[0] == STEP_GET and step[1] in self.now:
-                total += 80 + len(self.now[step[1]][0])
-            elif step[0] == STEP_RANGE:
-                _, rows, _ = self.step_response(step, {})
-                total += sum(80 + len(row[0]) + len(row[1]) for row in rows)
+                continue
+
+            kind, key, *_ = step
+            if kind == STEP_GET and key in self.now:
+                total += 80 + len(self.now[key].value)
+            elif kind == STEP_RANGE:
+                _, rows, _ = self.step_response(step)
+                total += sum(80 + len(name) + len(value) for name, value, *_ in rows)
         return total
 
-    def branch_responses(self, chosen: Any, puts: dict[bytes, tuple[bytes, int]]) -> Any:
-        return [chosen[0], [self.step_response(step, puts) for step in chosen[1]]]
+    def branch_responses(self, chosen: Branch) -> Any:
+        return [chosen.succeeded, [self.step_response(step) for step in chosen.steps]]
 
-    def step_response(self, step: Any, puts: dict[bytes, tuple[bytes, int]]) -> Any:
-        if isinstance(step[0], bool):
-            return self.branch_responses(step, puts)
-        kind = step[0]
+    def step_response(self, step: Any) -> Any:
+        if isinstance(step, Branch):
+            return self.branch_responses(step)
+
+        kind, key, *arguments = step
         if kind == OP_PUT:
-            return self.now.get(step[1], (b"", 0, 0, 0, 0))[3] + 1
+            return self.now.get(key, ABSENT).version + 1
         if kind == OP_DELETE:
-            return int(step[1] in self.now)
+            return int(key in self.now)
         if kind == OP_DELETE_RANGE:
-            return len(self.keys_in_range(step[1], step[2]))
+            return len(self.keys_in_range(start=key, end=arguments[0]))
         if kind == STEP_GET:
-            record = self.now.get(step[1])
+            record = self.now.get(key)
             return None if record is None else list(record)
 
         _, start, end, limit, reverse = step
@@ -296,7 +322,8 @@ def without_stamps(answers: Any) -> Any:
         if isinstance(step, list) and step and isinstance(step[0], bool):
             plain.append(without_stamps(step))
         elif isinstance(step, list) and len(step) == 3:
-            plain.append([step[0], [row[:-1] for row in step[1]], step[2]])
+            count, rows, more = step
+            plain.append([count, [row[:-1] for row in rows], more])
         elif isinstance(step, list):
             plain.append(step[:-1])
         else:
@@ -378,7 +405,7 @@ class MachineAgainstStates(RuleBasedStateMachine):
             assert result.status in answers
             assert self.machine.digest == before
             return
-        assert result[:3] == expected[:3]
+        assert result._replace(detail=expected.detail) == expected
         assert without_stamps(msgpack.unpackb(result.detail)) == answers
 
     @rule(revision=st.integers(0, 40))
@@ -431,7 +458,7 @@ class MachineAgainstStates(RuleBasedStateMachine):
         begin = machine.compacted
         changes = machine.changes(begin, 1_000)
 
-        assert [change[:2] for change in changes] == sorted(
+        assert [(revision, key) for revision, key, *_ in changes] == sorted(
             (revision, key)
             for revision in range(begin + 1, model.revision + 1)
             for key in model.states[revision].keys() | model.states[revision - 1].keys()
@@ -460,7 +487,7 @@ class MachineAgainstStates(RuleBasedStateMachine):
 
 
 def as_model_record(record: Any) -> Any:
-    return None if record is None else tuple(record[:5])
+    return None if record is None else Row(*record[: len(Row._fields)])
 
 
 MachineAgainstStates.TestCase.settings = settings(max_examples=examples(80), stateful_step_count=30, deadline=None)

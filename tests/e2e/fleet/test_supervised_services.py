@@ -98,19 +98,32 @@ def test_killed_agent_loses_no_log_line_and_starts_nothing_twice(host: AgentHost
         assert (len(printed) > 10_000) is (task == tasks[0])
 
 
+def runnable_blocks() -> list[str]:
+    """From the manual: the table of a service, the commands that run it, and the settings of a deploying agent."""
+    shown = (*blocks("docs/services/processes.md"), *blocks("docs/services/deploy.md"))
+    return [block.text for block in shown if block.reason is None]
+
+
+def test_documented_agent_settings_load(tmp_path: Path) -> None:
+    _, _, agent_settings = runnable_blocks()
+    path = tmp_path / "agent.toml"
+    path.write_text(agent_settings)
+
+    settings, *_ = load(str(path), {})
+
+    assert settings.services == ("shop", "news-*")
+
+
 @pytest.mark.long
 def test_documented_commands_work(host: AgentHost) -> None:
     """Between two commands, the test waits only for the state that the next command needs."""
-    pages = (*blocks("docs/services/processes.md"), *blocks("docs/services/deploy.md"))
-    table, commands, agent = (block.text for block in pages if block.reason is None)
-    (host.directory / "shown.toml").write_text(agent)
-    assert load(str(host.directory / "shown.toml"), {})[0].services == ("shop", "news-*")
+    service_table, commands, _ = runnable_blocks()
+    agent_table, _, _ = AGENT_CONFIG.partition("[service")
+    (host.directory / "agent.toml").write_text(agent_table + service_table)
 
-    (host.directory / "agent.toml").write_text(AGENT_CONFIG.partition("[service")[0] + table)
     ready = "until kv service list 2> /dev/null | grep -q 2/2 && kv logs clock | grep -q 20; do sleep 0.1; done"
-    commands = commands.replace(" --run", " --listen 127.0.0.1:8490 --run").replace(
-        "kv service", f"{ready}\nkv service"
-    )
+    commands = commands.replace("kv service", f"{ready}\nkv service")
+    commands = commands.replace(" --run", " --listen 127.0.0.1:8490 --run")
     commands = f"export KV_AGENT=http://127.0.0.1:8490\n{commands}"  # `run_commands` substitutes a free port
     variables = {"KV_ENDPOINTS": host.env["KV_ENDPOINTS"]}
 

@@ -10,6 +10,7 @@ import random
 import time
 from collections import Counter
 from contextlib import suppress
+from itertools import cycle
 from pathlib import Path
 
 import pytest
@@ -61,20 +62,40 @@ async def overload(cluster: Cluster, connections: int, value_bytes: int, seconds
     Each phase lasts until its expected result has been observed, however slow the machine is.
     """
     ledger = Ledger()
-    responses = Counter[str]()
-    nodes = cluster.topology.nodes
     leader = cluster.leader()
-    leader_node, *others = sorted(nodes, key=lambda node: node.name != leader)
+
+    await delay_syncs(cluster, range_ms=(50, 200))
+    rss_max = await write_until_overloaded(
+        cluster, leader, ledger, connections=connections, value_bytes=value_bytes, seconds=seconds
+    )
+
+    await delay_syncs(cluster, range_ms=(0, 0))
+    await wait_until_recovered(cluster)
+
+    addresses = {node.name: node.http for node in cluster.topology.nodes}
+    report = await audit_by_range(ledger, addresses, [b"admission/"], ["one"])
+    assert report.findings == []
+    return rss_max
+
+
+async def delay_syncs(cluster: Cluster, range_ms: tuple[int, int]) -> None:
+    for node in cluster.topology.nodes:
+        await asyncio.to_thread(send_command, cluster, node.name, slow_sync_ms=range_ms)
+
+
+async def write_until_overloaded(
+    cluster: Cluster, leader: str | None, ledger: Ledger, *, connections: int, value_bytes: int, seconds: int
+) -> int:
+    """Write for `seconds`, and with large values until one is refused. Returns the peak memory of any node."""
+    nodes = cluster.topology.nodes
+    leader_node, first_follower, second_follower = sorted(nodes, key=lambda node: node.name != leader)
+    targets = cycle([leader_node, first_follower, leader_node, second_follower])
     pids = [process.pid for node in nodes if (process := cluster.process(node.name)) is not None]
 
-    for node in nodes:
-        await asyncio.to_thread(send_command, cluster, node.name, slow_sync_ms=(50, 200))
+    responses = Counter[str]()
     filler = random.Random(1).randbytes(value_bytes)
     stop = asyncio.Event()
-    writers = [
-        Writer(number, leader_node if number % 2 == 0 else others[number // 2 % 2], filler, ledger, responses)
-        for number in range(connections)
-    ]
+    writers = [Writer(number, next(targets), filler, ledger, responses) for number in range(connections)]
     tasks = [asyncio.create_task(writer.run(stop)) for writer in writers]
 
     started_at = time.monotonic()
@@ -87,21 +108,20 @@ async def overload(cluster: Cluster, connections: int, value_bytes: int, seconds
             stop.set()
         rss_max = max(rss_max, *map(rss_bytes, pids))
         await asyncio.sleep(0.05)
+
     await asyncio.gather(*tasks)
     assert overloaded, responses
+    return rss_max
 
-    for node in nodes:
-        await asyncio.to_thread(send_command, cluster, node.name, slow_sync_ms=(0, 0))
+
+async def wait_until_recovered(cluster: Cluster) -> None:
+    """Wait until a write at ALL succeeds, and the nodes have the same state."""
     async with AsyncClient(cluster.topology.endpoints, timeout_s=PATIENCE_S) as client, asyncio.timeout(PATIENCE_S):
         while True:
             with suppress(KvError):
                 await client.put(b"after the overload", b"1", level="all")
                 break
     await wait_converged(cluster, PATIENCE_S)
-
-    report = await audit_by_range(ledger, {node.name: node.http for node in nodes}, [b"admission/"], ["one"])
-    assert report.findings == []
-    return rss_max
 
 
 def rss_bytes(pid: int) -> int:

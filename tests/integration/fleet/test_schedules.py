@@ -179,17 +179,13 @@ async def test_no_command_runs_for_a_world_writable_store(
     host = ScheduledRuns(client, "h1", lambda: "agent", ("*",), tmp_path / "h1", RUN_AS)
     if already_running:
         await host.start()
-        async with asyncio.timeout(60):
-            while not host._runs.revision:
-                await asyncio.sleep(0.01)
+        await eventually(lambda: host._runs.revision)
 
     monkeypatch.setattr(AsyncClient, "cluster_document", cluster_mock)
     await last_runs_table(client).put("backup", Run(due_ms=1))
     if not already_running:
         await host.start()
-    async with asyncio.timeout(60):
-        while cluster_mock.await_count < 3:
-            await asyncio.sleep(0.01)
+    await eventually(lambda: cluster_mock.await_count >= 3)
     await host.stop()
 
     entry = await last_runs_table(client).get("backup")
@@ -228,14 +224,10 @@ async def test_host_with_a_fast_clock_delays_no_run(node: HttpFixture, client: A
     await schedules_table(client).put("tick", Schedule(cron="* * * * *", stream="ticks", since_ms=clock.now_ms))
     scheduler = Scheduler(client, "h1", clock)
     await scheduler.start()
-    async with asyncio.timeout(60):
-        while not scheduler.is_leader:
-            await asyncio.sleep(0.01)
+    await eventually(lambda: scheduler.is_leader)
 
     clock.now_ms += 3_600_000
-    async with asyncio.timeout(60):
-        while "ahead of the store's" not in scheduler.problem:
-            await asyncio.sleep(0.01)
+    await eventually(lambda: "ahead of the store's" in scheduler.problem)
     assert await client.events("ticks") == []
 
     clock.now_ms = START_MS + 60_000
@@ -260,9 +252,9 @@ async def test_unusable_schedule_blocks_no_other(client: AsyncClient, monkeypatc
     await scheduler.start()
     clock.now_ms += 60_000
     await eventually(lambda: has_ticks(client, 1))
-    async with asyncio.timeout(60):
-        while "schedule a: the stream is full" not in scheduler.problem or "schedule b: " not in scheduler.problem:
-            await asyncio.sleep(0.01)
+    await eventually(
+        lambda: "schedule a: the stream is full" in scheduler.problem and "schedule b: " in scheduler.problem
+    )
     await scheduler.stop()
 
 

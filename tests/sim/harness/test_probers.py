@@ -32,11 +32,19 @@ from kvstore.state.retries.sessions import Sessions
 from kvstore.testing import SimCluster
 from tests.support.store.sim_levels import NODES, leader_and_followers, three_nodes, write
 
-PLAN = Schedule(0, tight=True, nodes=NODES, spares=(), faults=(), clients=(), shape=Shape(monitored=True), probers=True)
-CALM = [PlannedFault(2.5, 2.6, "slow", ())]
-LOAD = PlannedFault(0.3, 2.5, BulkWrites.name, NODES, amount=2_000)
-ISOLATION = [PlannedFault(1.0, 2.8, "isolate", ("n3",))]
-RESTARTS = [LOAD._replace(amount=10), *(PlannedFault(at_s, at_s + 0.05, "kill", NODES) for at_s in (1.0, 1.8, 2.6))]
+PLAN = Schedule(
+    seed=0, tight=True, nodes=NODES, spares=(), faults=(), clients=(), shape=Shape(monitored=True), probers=True
+)
+# A run lasts, and its probers stay busy, until shortly after its last fault. So a calm run needs a fault too: these
+# delay 0% of the messages, and only set its length.
+CALM = [PlannedFault(at_s=2.5, until_s=2.6, kind="slow", nodes=(), amount=0)]
+LONG_CALM = [PlannedFault(at_s=4.0, until_s=4.1, kind="slow", nodes=(), amount=0)]
+LOAD = PlannedFault(at_s=0.3, until_s=2.5, kind=BulkWrites.name, nodes=NODES, amount=2_000)
+ISOLATION = [PlannedFault(at_s=1.0, until_s=2.8, kind="isolate", nodes=("n3",))]
+RESTARTS = [
+    LOAD._replace(amount=10),
+    *(PlannedFault(at_s=at_s, until_s=at_s + 0.05, kind="kill", nodes=NODES) for at_s in (1.0, 1.8, 2.6)),
+]
 
 
 @pytest.fixture(autouse=True)
@@ -73,7 +81,7 @@ def test_read_that_joins_a_request_in_flight_is_noticed():
             requests[reads] = asyncio.ensure_future(call_leader(reads, leader))
         return await requests[reads]
 
-    faults = [PlannedFault(0.3, 4.0, "slow", (), amount=30), *CALM]
+    faults = [PlannedFault(at_s=0.3, until_s=4.0, kind="slow", nodes=(), amount=30), *CALM]
     check_detection("reads", faults, patch.object(QuorumReads, "_call_leader", join), "a stale read")
 
 
@@ -117,7 +125,7 @@ def test_watch_that_skips_an_installed_snapshot_is_noticed():
         copy(watches)
 
     bug = patch.object(Watches, "_copy_changes_to_backlog", skip)
-    faults = [LOAD, *ISOLATION, PlannedFault(4.0, 4.1, "slow", ())]
+    faults = [LOAD, *ISOLATION, *LONG_CALM]
     check_detection("watches reads", faults, bug, "a watch differs", history_revisions_max=4)
 
 
@@ -159,7 +167,7 @@ def test_revocation_without_effect_is_noticed(way, monkeypatch):
 
 def test_watch_that_outlasts_its_permission_is_noticed():
     bug = patch.object(GuardedWatch, "allowed", return_value=True)
-    check_detection("revocations", [PlannedFault(4.0, 4.1, "slow", ())], bug, "revoked access was used: a watch")
+    check_detection("revocations", LONG_CALM, bug, "revoked access was used: a watch")
 
 
 @pytest.mark.parametrize(
@@ -221,5 +229,5 @@ def test_member_whose_move_is_not_recorded_counts_as_unreachable():
 
 
 def test_replaced_node_that_ignores_its_removal_is_noticed():
-    faults = [PlannedFault(1.0, 2.0, "replace", ("n3",))]
+    faults = [PlannedFault(at_s=1.0, until_s=2.0, kind="replace", nodes=("n3",))]
     check_detection("removals", faults, patch.object(RemovalCheck, "on_unlisted"), "a removal goes unnoticed")

@@ -51,7 +51,7 @@ def test_batch_writes_share_entries_but_have_separate_results(cluster, name, lev
     target = leader if name == "leader" else follower
     before = cluster.node(leader).machine.applied_index
     ops = [put_item(b"k%d" % number, b"v", level) for number in range(2_500)]
-    ops[7] = put_item(b"k6", b"again", level, condition=0)
+    ops[7] = put_item(b"k6", b"again", level, condition=commands.MUST_BE_ABSENT)
     ops[8] = BatchItem(b"absent", level, commands.delete(b"absent"))
 
     results = batch(cluster, target, ops)
@@ -92,11 +92,14 @@ def test_one_batch_can_hold_every_kind_of_operation(cluster) -> None:
         ],
     )
 
-    assert [each.value for each in results[:3] if isinstance(each, Record)] == [b"v"] * 3
-    assert [type(each) for each in results[3:6]] == [NotFound] * 3
-    assert outcomes(results[3:6]) == [None] * 3
-    assert outcomes(results[6:9]) == ["pending", "committed", "committed"]
-    assert isinstance(results[9], Record)
+    present = results[:3]
+    absent = results[3:6]
+    *puts, once_pending = results[6:]
+    assert [each.value for each in present if isinstance(each, Record)] == [b"v"] * 3
+    assert [type(each) for each in absent] == [NotFound] * 3
+    assert outcomes(absent) == [None] * 3
+    assert outcomes(puts) == ["pending", "committed", "committed"]
+    assert isinstance(once_pending, Record)
 
     cluster.run_for(1.0)
     assert values(cluster, b"one") == [b"v"] * 3
@@ -104,11 +107,10 @@ def test_one_batch_can_hold_every_kind_of_operation(cluster) -> None:
 
 def test_isolated_leader_gives_unknown_outcomes_and_retry_applies_once(cluster) -> None:
     leader, _, _ = leader_and_followers(cluster)
+    named_puts = [put_item(b"k%d" % number, b"v", idempotency_token=b"%d" % number) for number in range(20)]
     isolate(cluster, leader)
 
-    pending = start_batch(
-        cluster, leader, [put_item(b"k%d" % number, b"v", idempotency_token=b"%d" % number) for number in range(20)]
-    )
+    pending = start_batch(cluster, leader, named_puts)
     results = cluster.run(pending)
 
     assert {type(each) for each in results} == {DeadlineExceeded}
@@ -116,9 +118,7 @@ def test_isolated_leader_gives_unknown_outcomes_and_retry_applies_once(cluster) 
     assert len({id(each) for each in results}) == 20
 
     heal(cluster)
-    again = batch(
-        cluster, leader, [put_item(b"k%d" % number, b"v", idempotency_token=b"%d" % number) for number in range(20)]
-    )
+    again = batch(cluster, leader, named_puts)
     assert sorted(each.revision for each in again if isinstance(each, WriteAnswer)) == list(range(1, 21))
     assert {each.version for each in again if isinstance(each, WriteAnswer)} == {1}
 
@@ -134,10 +134,11 @@ def test_minority_node_serves_only_level_one_operations(cluster) -> None:
         [put_item(b"k", b"v"), put_item(b"l", b"v", ALL), put_item(b"one", b"v", ONE), get(b"k"), get(b"k", ONE)],
     )
 
-    assert isinstance(results[0], (NoQuorum, NoLeader))
-    assert isinstance(results[1], (NoQuorum, NoLeader, MembersUnreachable))
+    put_at_quorum, put_at_all, *_, get_at_one = results
+    assert isinstance(put_at_quorum, (NoQuorum, NoLeader))
+    assert isinstance(put_at_all, (NoQuorum, NoLeader, MembersUnreachable))
     assert outcomes(results) == ["not_applied", "not_applied", "pending", None, None]
-    assert isinstance(results[4], NotFound)
+    assert isinstance(get_at_one, NotFound)
 
     heal(cluster)
     assert values(cluster, b"one", QUORUM) == [b"v"] * 3

@@ -1,4 +1,8 @@
-"""A copy of a write is held back, and arrives after a later write that contradicts it. The later write stands."""
+"""A copy of a write is held back, and arrives after a later write that contradicts it. The later write stands.
+
+Nothing is mocked. `mock.call` only records a method's name and arguments: `call.put("a", "2")` stands for
+`client.put("a", "2")`, which `TableStore` runs on a real client. A string is a command line of `kv`.
+"""
 
 import asyncio
 import re
@@ -124,6 +128,11 @@ def state_of(store):
     return machine.digest, machine.revision, machine.auth.revision, dict(machine.settings), len(machine.leases)
 
 
+def exit_code_of(result):
+    """A `kv` command and a client's error have an exit code. Whatever a successful call returns counts as 0."""
+    return getattr(result, "exit_code", 0)
+
+
 def credentials(store):
     return ROOT if store.cluster.node(store.leader).auth.enabled else {}
 
@@ -137,7 +146,7 @@ def check_later_write_stands(store, route, row, later):
     client = store.client(**credentials(store))  # it stays open, and so does its session
     result = store.run(row) if isinstance(row, str) else store.cluster.run(store.call(row, client))
 
-    failed = isinstance(result, Exception) or getattr(result, "exit_code", 0)
+    failed = isinstance(result, Exception) or exit_code_of(result) != 0
     if not failed:
         for write in later:
             assert not isinstance(store.run(write, **credentials(store)), Exception)
@@ -153,7 +162,7 @@ def check_later_write_stands(store, route, row, later):
 def test_write_survives_a_failover_and_its_copy_undoes_nothing(route, row, later):
     with TableStore().with_samples() as store:
         result = check_later_write_stands(store, route, row, later)
-    assert not getattr(result, "exit_code", 0), result
+    assert exit_code_of(result) == 0, result
 
 
 @pytest.mark.long
@@ -171,7 +180,7 @@ def test_copy_undoes_nothing_with_auth(route, row, later):
 def test_older_cluster_reports_an_unknown_outcome_or_ignores_the_copy(route, row, later):
     with TableStore(feature_level=NAMED_ADMINISTRATION - 1).with_samples() as store:
         result = check_later_write_stands(store, route, row, later)
-    assert getattr(result, "exit_code", 0) in (0, ConnectionLost.exit_code), result
+    assert exit_code_of(result) in (0, ConnectionLost.exit_code), result
 
 
 @pytest.mark.parametrize(

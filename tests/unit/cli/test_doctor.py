@@ -116,6 +116,7 @@ def scrape_of(cluster_view: ClusterView, samples: Samples | Exception | None = N
 
 
 THREE_MEMBERS = [member("n1", "leader", digest=(9, 5)), member("n2", digest=(9, 5)), member("n3", digest=(9, 5))]
+N1, N2, N3 = THREE_MEMBERS
 NAMES = ("n1", "n2", "n3")
 
 
@@ -311,7 +312,8 @@ class TestCluster:
 
     def test_isolated_nodes_view_does_not_override_the_majority(self) -> None:
         alone = [member("n1", reachable=False), member("n2", reachable=False), member("n3", "candidate")]
-        report = diagnose(*cluster()[:2], scrape_of(view("n3", None, alone, term=7)))
+        n1, n2, _ = cluster()
+        report = diagnose(n1, n2, scrape_of(view("n3", None, alone, term=7)))
         assert (report.exit_code, finding_codes(report)) == (Exit.ABSENT, ["leader_not_agreed"])
 
     @pytest.mark.parametrize(
@@ -323,7 +325,7 @@ class TestCluster:
         ],
     )
     def test_member_that_cannot_serve_is_named_and_leaves_no_margin(self, reason, exit_code, advice) -> None:
-        members = [*THREE_MEMBERS[:2], THREE_MEMBERS[2]._replace(ready=False, not_ready=reason)]
+        members = [N1, N2, N3._replace(ready=False, not_ready=reason)]
         report = diagnose(*(scrape_of(view(each.name, "n1", members)) for each in members))
         assert (report.exit_code, finding_codes(report)) == (exit_code, ["not_ready", "no_margin"])
         assert (reason in report.findings[0].detail, advice in report.findings[0].todo) == (True, True)
@@ -337,13 +339,14 @@ class TestCluster:
         assert report.summary.endswith("0 more may fail")
 
     def test_ready_member_that_cannot_store_is_named_and_leaves_no_margin(self) -> None:
-        members = [*THREE_MEMBERS[:2], THREE_MEMBERS[2]._replace(ready=True, writable=False)]
+        members = [N1, N2, N3._replace(ready=True, writable=False)]
         report = diagnose(*(scrape_of(view(each.name, "n1", members)) for each in members))
         assert finding_codes(report) == ["not_writable", "no_margin"]
         assert report.findings[0].detail.startswith("n3 ")
 
     def test_two_leaders_in_one_term_are_reported(self) -> None:
-        report = diagnose(*cluster()[::2], scrape_of(view("n2", "n2", THREE_MEMBERS)))
+        n1, _, n3 = cluster()
+        report = diagnose(n1, n3, scrape_of(view("n2", "n2", THREE_MEMBERS)))
         assert (report.exit_code, finding_codes(report)) == (Exit.INTERNAL, ["two_leaders"])
 
     def test_even_cluster_size_is_an_advisory_finding(self) -> None:
@@ -363,7 +366,8 @@ class TestCluster:
         assert (report.exit_code, finding_codes(report)) == (Exit.INTERNAL, ["divergence"])
 
     def test_differing_cluster_ids_are_reported(self) -> None:
-        report = diagnose(*cluster()[::2], scrape_of(view("n2", "n1", THREE_MEMBERS, cluster_id="c2")))
+        n1, _, n3 = cluster()
+        report = diagnose(n1, n3, scrape_of(view("n2", "n1", THREE_MEMBERS, cluster_id="c2")))
         assert (report.exit_code, finding_codes(report)) == (Exit.ABSENT, ["different_clusters"])
 
     def test_pending_handoff_writes_are_an_advisory_finding(self) -> None:
@@ -382,8 +386,11 @@ class TestCluster:
         assert report.findings[0].todo
 
     def test_lagging_member_is_reported(self) -> None:
-        members = [member("n1", "leader")._replace(applied_index=50_000), member("n2"), member("n3")]
-        behind = [members[0], members[1]._replace(applied_index=10), members[2]._replace(applied_index=49_999)]
+        behind = [
+            member("n1", "leader")._replace(applied_index=50_000),
+            member("n2")._replace(applied_index=10),
+            member("n3")._replace(applied_index=49_999),
+        ]
         report = diagnose(*[scrape_of(view(name, "n1", behind, commit_index=50_000)) for name in NAMES])
         assert (report.exit_code, finding_codes(report)) == (Exit.OK, ["lag"])
         assert "n2 is 49,990 entries behind" in report.findings[0].detail
@@ -455,7 +462,8 @@ class TestNodes:
 
     def test_unreadable_metrics_are_an_advisory_finding(self) -> None:
         private = errors.Unauthenticated("a token is needed", read=True)
-        report = diagnose(*cluster()[:2], scrape_of(view("n3", "n1", THREE_MEMBERS), private))
+        n1, n2, _ = cluster()
+        report = diagnose(n1, n2, scrape_of(view("n3", "n1", THREE_MEMBERS), private))
         assert (report.exit_code, finding_codes(report)) == (Exit.OK, ["metrics_unreadable"])
         assert "token" in report.findings[0].todo
 
@@ -532,7 +540,7 @@ def test_the_latest_syncs_count_rather_than_the_percentile_of_five_minutes() -> 
 )
 def test_snapshot_transfer_shows_progress_and_a_repeated_one_is_a_problem(installed, code, exit_code) -> None:
     catch_up = Backlog(100 << 20, 25 << 20, 3 << 20, installed)._asdict()
-    report = diagnose(*cluster(members=[*THREE_MEMBERS[:2], THREE_MEMBERS[2]._replace(catch_up=catch_up)]))
+    report = diagnose(*cluster(members=[N1, N2, N3._replace(catch_up=catch_up)]))
     assert (report.exit_code, finding_codes(report)) == (exit_code, [code])
     assert "n3 is catching up: it has received 25.0 MiB of a snapshot of 100.0 MiB" in report.findings[0].detail
 
@@ -554,7 +562,7 @@ def test_a_refused_member_gets_the_remedy_for_its_cause(refusal: str, commit_ind
 
 
 async def test_a_member_that_stalled_for_a_moment_is_scraped_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    stalled = [scrape_of(view("n1", "n1", [*THREE_MEMBERS[:2], member("n3", reachable=False)])), *cluster()[1:]]
+    stalled = [scrape_of(view("n1", "n1", [N1, N2, member("n3", reachable=False)])), *cluster()[1:]]
     monkeypatch.setattr("kvcli.metrics.scraping.Scraper.round", AsyncMock(side_effect=[stalled, cluster()]))
     monkeypatch.setattr(Settings, "client", Mock(side_effect=errors.CannotConnect("no settings")))
     evidence = await gather(Settings(("http://n1:1",), chosen_output=None, timeout_s=1.0))

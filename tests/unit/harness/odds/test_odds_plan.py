@@ -272,12 +272,12 @@ class TestRunning:
     async def test_trial_that_breaks_its_cluster_is_reported_not_counted(self) -> None:
         wanted = exhaustive_trials(3)
         results = Results(None, seed=1, fault="kill", simulated=False)
-        broken = wanted[4].id
+        broken = wanted[4]
 
-        await run_trials(wanted, results, lambda n: _StubRunner(breaks={broken}), jobs=2, budget_s=30)
+        await run_trials(wanted, results, lambda n: _StubRunner(breaks={broken.id}), jobs=2, budget_s=30)
 
-        assert remaining_trials(wanted, results) == [wanted[4]]
-        assert results.problems == [f"{broken}: it does not come back"]
+        assert remaining_trials(wanted, results) == [broken]
+        assert results.problems == [f"{broken.id}: it does not come back"]
 
     @on_virtual_time
     async def test_trials_beyond_the_time_budget_are_not_run(self) -> None:
@@ -335,7 +335,8 @@ class TestZones:
         layout = Layout(sum(zones), zones=zones, zone_p=0.001)
         found = evaluate_with_defaults(self.observe(layout, ps=[]), ps=[0.001], layouts=[layout])
         assert found.verdict == "confirmed"
-        assert (1 - found.cells[1]["observed"]) * MINUTES_PER_YEAR == pytest.approx(minutes, rel=0.01)
+        _, quorum, _ = found.cells
+        assert (1 - quorum["observed"]) * MINUTES_PER_YEAR == pytest.approx(minutes, rel=0.01)
 
     def test_weighted_figure_follows_the_trials(self):
         layout = Layout(3, zones=(2, 1), zone_p=0.1)
@@ -347,7 +348,8 @@ class TestZones:
         found = evaluate_with_defaults(observations, ps=[0.0], layouts=[layout])
 
         # Only the second zone is down with probability 0.09, and one of its two trials was not served.
-        assert (found.cells[1]["exact"], found.cells[1]["observed"]) == pytest.approx((0.9, 0.9 - 0.09 / 2))
+        _, quorum, _ = found.cells
+        assert (quorum["exact"], quorum["observed"]) == pytest.approx((0.9, 0.9 - 0.09 / 2))
         assert [(row["zone"], row["served"]["quorum"]) for row in found.zone_counts] == [(["n1", "n2"], 0), (["n3"], 1)]
 
     @pytest.mark.parametrize("trials", [0, 200])
@@ -517,7 +519,8 @@ class TestVerdict:
         quorum = next(cell for cell in found.cells if cell["level"] == "quorum")
         assert found.verdict == "confirmed"
         assert quorum["p_value_documented"] < 0.001 < quorum["p_value_exact"]
-        assert quorum["ci95"][0] < quorum["exact"] < quorum["ci95"][1]
+        low, high = quorum["ci95"]
+        assert low < quorum["exact"] < high
 
     def test_improbable_success_rate_refutes_the_prediction_without_a_mismatch(self) -> None:
         """This happens when failures are drawn with a probability other than the stated one."""

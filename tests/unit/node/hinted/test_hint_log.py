@@ -34,6 +34,18 @@ def fill_disk(disk: SimDisk) -> None:
     disk.capacity_bytes -= disk.free_bytes("")
 
 
+def positions(journal: Journal) -> list[int]:
+    return [position for _, position, _ in journal.entries]
+
+
+def time_of(stamp: Stamp) -> tuple[int, int]:
+    return stamp.ms, stamp.counter
+
+
+def settle_through(node: HintLogFixture, last_hint) -> None:
+    node.settle(last_hint.epoch, last_hint.sequence)
+
+
 # -- acknowledging
 
 
@@ -235,9 +247,9 @@ def test_handoff_batch_is_ordered_bounded_and_from_a_single_epoch(monkeypatch) -
     monkeypatch.setattr(limits, "ENTRY_OPS_MAX", 3)
     assert node.log.batch() == older[:3]
 
-    node.settle(older[1].epoch, older[1].sequence)
+    settle_through(node, older[1])
     assert node.log.batch() == older[2:]
-    node.settle(older[3].epoch, older[3].sequence)
+    settle_through(node, older[3])
     assert node.log.batch() == newer
 
     monkeypatch.setattr(limits, "HINTS_BATCH_BYTES_MAX", 2 * hint_bytes(newer[0].op))
@@ -291,7 +303,7 @@ def test_settled_hints_are_not_pending_after_a_clean_restart() -> None:
     disk = node_disk()
     node = HintLogFixture(disk)
     hints = [node.add(b"k%d" % number) for number in range(6)]
-    node.settle(hints[3].epoch, hints[3].sequence)
+    settle_through(node, hints[3])
     node.close()
     assert HintLogFixture(disk, incarnation=2).pending() == hints[4:]
 
@@ -301,8 +313,8 @@ def test_waiting_for_handoff_ignores_a_trailing_clock_record(monkeypatch) -> Non
     monkeypatch.setattr(limits, "HINT_SEGMENT_BYTES", 500)
     node = HintLogFixture(node_disk())
     hints = [node.add(b"k", bytes(250)) for _ in range(3)]
-    node.settle(hints[1].epoch, hints[1].sequence)
-    assert node.journal.entries[-1][1] > hints[2].position, "the clock was noted behind it"
+    settle_through(node, hints[1])
+    assert positions(node.journal)[-1] > hints[2].position, "the clock was noted behind it"
 
     waited_for = node.log.last_position
     node.settle_all()
@@ -342,11 +354,11 @@ def test_the_clock_survives_the_compaction_of_all_records_that_held_it(monkeypat
     for _ in range(300):
         last = node.add(b"k", bytes(100))
         node.settle_all()
-    assert node.journal.entries[0][1] > 1, "something was dropped"
+    assert positions(node.journal)[0] > 1, "something was dropped"
 
     for fate in (LOST, KEPT):
         restarted = HintLogFixture(disk.after_crash(fate), ManualClock(1), incarnation=2)
-        assert restarted.clock.highest()[:2] >= last.stamp[:2]
+        assert time_of(restarted.clock.highest()) >= time_of(last.stamp)
         assert restarted.add(b"k").stamp > last.stamp
 
 
@@ -389,7 +401,7 @@ def test_compaction_is_skipped_without_room_for_the_clock_record(monkeypatch) ->
 
     monkeypatch.setattr(node.journal, "has_room", lambda _size=0: False)
     node.settle_all()
-    assert node.journal.entries[0][1] == 1
+    assert positions(node.journal)[0] == 1
     assert node.failures == []
 
     monkeypatch.undo()
@@ -409,7 +421,7 @@ def test_retirement_survives_restarts_and_compaction_until_revoked(monkeypatch) 
     for _ in range(100):
         node.add(b"k", bytes(100))
         node.settle_all()
-    assert node.journal.entries[0][1] > 10, "the first record of it is gone"
+    assert positions(node.journal)[0] > 10, "the first record of it is gone"
 
     crashed_disk = disk.after_crash(LOST)
     restarted = HintLogFixture(crashed_disk, incarnation=2)
@@ -424,7 +436,7 @@ def test_failure_to_persist_retirement_is_reported_and_blocks_writes() -> None:
     node = HintLogFixture(disk)
     fill_disk(disk)
     while node.journal.fits_with_reserve(limits.HINT_OVERHEAD_BYTES, kept=True):
-        node.journal.append(bytes(200), node.journal.entries[-1][1] + 1, 1)
+        node.journal.append(bytes(200), positions(node.journal)[-1] + 1, 1)
         node.journal.sync(reserve=True)
 
     def retire_until_full() -> None:
@@ -505,7 +517,7 @@ def test_copied_node_renumbers_its_hints_above_the_originals_epoch() -> None:
     assert copy.log.epoch > foreign_epoch
     assert [key_and_value(hint.op) for hint in moved] == [key_and_value(hint.op) for hint in after]
     assert [(hint.epoch, hint.sequence) for hint in moved] == [(copy.log.epoch, n) for n in (1, 2, 3, 4)]
-    assert [hint.stamp[:2] for hint in moved] == [hint.stamp[:2] for hint in after]
+    assert [time_of(hint.stamp) for hint in moved] == [time_of(hint.stamp) for hint in after]
 
     for old, new in zip(after, moved, strict=True):
         assert copy.log.current_id(old.epoch, old.sequence) == (new.epoch, new.sequence)
@@ -633,7 +645,7 @@ def disk_with_record(disk: SimDisk, *contents: object) -> SimDisk:
     journal = Journal.open(disk, DIRECTORY, segment_bytes=SEGMENT_BYTES)
     for content in contents:
         data = content if isinstance(content, bytes) else msgpack.packb(content)
-        journal.append(data, journal.entries[-1][1] + 1, 1)
+        journal.append(data, positions(journal)[-1] + 1, 1)
     journal.sync()
     journal.close()
     return disk
@@ -681,7 +693,7 @@ def test_records_in_the_current_format_are_read_back() -> None:
 
     node = HintLogFixture(disk, incarnation=2)
     assert [hint.stamp for hint in node.pending()] == [Stamp(5, 0, "n1", 1), Stamp(6, 1, "n1", 2)]
-    assert node.clock.highest()[:2] == (900, 4)
+    assert time_of(node.clock.highest()) == (900, 4)
     assert node.log.retired
 
 
