@@ -3,4 +3,4 @@
 It imports no other package of this project. `pyproject.toml` lists its layers.
 """
 
-__version__ = "0.18.0"
+__version__ = "0.19.0"
