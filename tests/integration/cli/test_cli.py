@@ -494,6 +494,15 @@ async def test_bench_measures_and_cleans_up(kv: Kv, store: MemoryStore, operatio
     assert not store.records
 
 
+async def test_bench_ends_when_its_time_is_up(kv: Kv) -> None:
+    requests = 1_000_000
+    done = await kv("bench", "put", *SHORT_BENCH, "--count", str(requests), "--seconds", "0.3")
+
+    result = json.loads(done.out)
+    assert result["seconds"] >= 0.3
+    assert result["operations"] < requests
+
+
 async def test_bench_counts_each_operation_of_a_batch_and_times_the_call(kv: Kv, store: MemoryStore) -> None:
     done = await kv("bench", "batch", "--batch", "50", "--keep", *SHORT_BENCH, "--count", "6")
     result = json.loads(done.out)
