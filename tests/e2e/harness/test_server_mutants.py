@@ -1,4 +1,4 @@
-"""The harness detects each server mutant. Two mutants run by default, all of them in long test runs."""
+"""The harness detects each server mutant: a bug that is planted in real nodes."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ SEEDS = (101, 102, 103)
 
 def run_with_mutant(mutant: str, seed: int, seconds: float, out: Path, *, held_disks: bool = False) -> str:
     """Return the verdict of one run against nodes with this mutant."""
-    spec = MUTANTS[mutant][1]
+    _, spec = MUTANTS[mutant]
     plan = Plan(
         nodes=spec.nodes,
         workloads=spec.workloads,
@@ -51,10 +51,15 @@ def test_an_fsync_that_is_skipped_is_found_without_root(mutant: str, tmp_path: P
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("mutant", "verdict"), [(None, "passed"), ("older-term-commit", "failed")])
+@pytest.mark.parametrize(
+    ("mutant", "times", "verdict", "shown"),
+    [
+        pytest.param(None, 3, "passed", 0, id="correct nodes"),
+        pytest.param("older-term-commit", 1, "failed", 1, id="mutant"),
+    ],
+)
 def test_older_term_entry_is_not_committed_by_counting_replicas(
-    mutant: str | None, verdict: str, tmp_path: Path
+    mutant: str | None, times: int, verdict: str, shown: int, tmp_path: Path
 ) -> None:
-    outcome = directed.run_on_new_cluster(tmp_path / "cluster", 1 if mutant else 3, mutant, print)
-    assert (outcome.verdict, outcome.problem) == (verdict, None)
-    assert outcome.shown == (1 if mutant else 0)
+    outcome = directed.run_on_new_cluster(tmp_path / "cluster", times, mutant, progress=print)
+    assert (outcome.verdict, outcome.problem, outcome.shown) == (verdict, None, shown)

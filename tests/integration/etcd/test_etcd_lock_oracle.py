@@ -1,8 +1,11 @@
 """Random programs of leases, locks and elections run on this server and on etcd, and must have the same results.
 
 After each step, the keys show which calls must return and what observers must receive, so nothing depends on timing.
-Left out is the result of a waiter that has lost its key: etcd reports that such a candidate has won.
-A repeated call always writes its key here, so a put stands in for that on etcd.
+
+Two known differences are not compared:
+
+- If a waiting candidate's key is deleted, etcd still reports that it has won.
+- If a client repeats Lock or Campaign, this server writes its key again, and etcd does not.
 """
 
 import asyncio
@@ -77,7 +80,7 @@ class Execution:
         self.waiting = defaultdict(list)  # the tasks of Lock and Campaign, by key
         self.victories = {}  # the LeaderKey of the last successful campaign, by key
         self.observers = {}  # by name
-        self.observed = {}
+        self.observed = {}  # the last record that each observer has received, by name
 
     async def run(self, step):
         async with asyncio.timeout(PATIENCE_S):
@@ -122,7 +125,8 @@ class Execution:
     async def _observations(self):
         received = []
         for name, observer in self.observers.items():
-            while self._oldest(name) not in (None, self.observed.get(name)):
+            leader = self._oldest(name)
+            while leader is not None and leader != self.observed.get(name):
                 self.observed[name] = (await observer.read()).kv
                 received.append(self._normalize(self.observed[name]))
         return received
@@ -132,10 +136,14 @@ class Execution:
         return name, self.granted.index(int(lease, 16))
 
     def _normalize(self, record):
-        revisions = [each - self.start_revision for each in (record.create_revision, record.mod_revision)]
-        key = self._normalize_key(record.key)
-        lease = self.granted.index(record.lease)
-        return key, record.value, record.version, lease, revisions
+        return {
+            "key": self._normalize_key(record.key),
+            "value": record.value,
+            "version": record.version,
+            "lease": self.granted.index(record.lease),
+            "create_revision": record.create_revision - self.start_revision,
+            "mod_revision": record.mod_revision - self.start_revision,
+        }
 
     def _revision(self, response):
         return response.header.revision - self.start_revision
@@ -176,7 +184,12 @@ class Execution:
             request = CampaignRequest(name=step.name, lease=self.leases[step.client], value=step.value)
             won = (await self.stub.Campaign(request)).leader
             self.victories[won.key] = won
-            return won.name, self._normalize_key(won.key), won.rev - self.start_revision, self.granted.index(won.lease)
+            return {
+                "name": won.name,
+                "key": self._normalize_key(won.key),
+                "revision": won.rev - self.start_revision,
+                "lease": self.granted.index(won.lease),
+            }
 
         return await self._join_queue(self._key(step), acquire, lambda record: record.value == step.value)
 
@@ -187,8 +200,8 @@ class Execution:
 
         call = asyncio.create_task(result_or_error(acquire()))
         if (held := self.records.get(key)) is not None and is_written(held):
-            await call
-            if self.is_etcd:
+            await call  # this client is the holder, so its repeated call returns at once
+            if self.is_etcd:  # make the write that etcd leaves out, so that the revisions stay equal
                 await self.stub.Put(rpc_pb2.PutRequest(key=key, value=held.value, lease=held.lease))
 
         async def has_arrived():
@@ -196,9 +209,9 @@ class Execution:
 
         await eventually(has_arrived)
         if key not in await self._read_records():
-            return await call
+            return await call  # it has failed
         self.waiting[key].append(call)
-        return None
+        return None  # `_returned_calls` reports its result
 
     def _cancel_calls(self, key):
         for call in self.waiting.pop(key):

@@ -31,46 +31,63 @@ async def server():
         yield server
 
 
-async def test_values_are_converted_as_in_redis(redis):
+# Each test runs its scripts in this order, on one server: starting the Lua process costs more than all of them.
+CONVERSIONS = {
+    "return {1, 2.9, 'a', true, false, {3}, nil, 4}": [1, 2, "a", 1, None, [3]],
+    "return {KEYS[1], ARGV[1], #ARGV}": ["key", "argument", 1],
+    "return redis.call('set', KEYS[1], 3)": "OK",
+    "return redis.call('incrby', KEYS[1], 1e3) + 1": 1004,
+    "return redis.call('get', 'absent') == false": 1,
+    "return {redis.call('hgetall', 'h'), redis.call('zrange', 'z', 0, -1, 'withscores')}": [["f", "v"], ["m", "1.5"]],
+    "return {redis.call('pttl', 'text'), redis.call('type', 'h').ok}": [100_000, "hash"],
+    "redis.call('rpush', 'tq', 'a') return redis.call('keys', 't*')": ["text", "tq"],
+    "return {type(cjson.null), cjson.encode({1, nil, 3}), {map = {a = 1}}}": ["userdata", "[1,null,3]", ["a", 1]],
+}
+ERRORS = {
+    "return redis.pcall('llen', 'h').err:sub(1, 9)": "WRONGTYPE",
+    "return select(2, pcall(redis.call, 'nonsense'))": "ERR Unknown Redis command called from script: 'nonsense'",
+    "return redis.pcall('eval', 'return 1', 0)": "-ERR This Redis command is not allowed from script: 'EVAL'",
+    "return redis.error_reply('MINE a\\r\\nb')": "-MINE a  b",
+    "return (pcall(cmsgpack.unpack, '\\147\\1'))": None,
+    "local t = {} t[1] = t return t": "-ERR the script's reply is nested too deeply",
+}
+LIBRARIES = {
+    "#!lua\nreturn {bit.bxor(5, 3), struct.unpack('>H', '\\1\\2')}": [6, 258, 3],
+    'return cjson.encode(cjson.decode(\'{"a":[1,null,"é/",{}]}\'))': '{"a":[1,null,"é\\/",{}]}',
+    "return {cmsgpack.pack({1, 'a'}, {k = true}):byte(1, -1)}": [0x92, 1, 0xA1, 97, 0x81, 0xA1, 107, 0xC3],
+    "local a, b = cmsgpack.unpack('\\147\\1\\192\\161x\\7') return {a[1], a[2] == nil, a[3], b}": [1, 1, "x", 7],
+    "return redis.sha1hex('')": "da39a3ee5e6b4b0d3255bfef95601890afd80709",
+}
+STACK_MAX = 8_000  # the arguments and results of one of Lua's own functions, together
+
+
+@pytest.mark.parametrize("replies", [CONVERSIONS, ERRORS, LIBRARIES], ids=["conversions", "errors", "libraries"])
+async def test_scripts_reply_as_in_redis(redis, replies):
     await redis.transaction("HSET h f v", "ZADD z 1.5 m", "SET text x EX 100")
-    for script, expected in {
-        "return {1, 2.9, 'a', true, false, {3}, nil, 4}": [1, 2, "a", 1, None, [3]],
-        "return {KEYS[1], ARGV[1], #ARGV}": ["key", "argument", 1],
-        "return redis.call('set', KEYS[1], 3)": "OK",
-        "return redis.call('incrby', KEYS[1], 1e3) + 1": 1004,
-        "return redis.call('get', 'absent') == false": 1,
-        "return {redis.call('hgetall', 'h'), redis.call('zrange', 'z', 0, -1, 'withscores')}": [
-            ["f", "v"],
-            ["m", "1.5"],
-        ],
-        "return {redis.call('pttl', 'text'), redis.call('type', 'h').ok}": [100_000, "hash"],
-        "redis.call('rpush', 'tq', 'a') return redis.call('keys', 't*')": ["text", "tq"],
-        "return redis.pcall('llen', 'h').err:sub(1, 9)": "WRONGTYPE",
-        "return select(2, pcall(redis.call, 'nonsense'))": "ERR Unknown Redis command called from script: 'nonsense'",
-        "return redis.pcall('eval', 'return 1', 0)": "-ERR This Redis command is not allowed from script: 'EVAL'",
-        "return {type(cjson.null), cjson.encode({1, nil, 3}), {map = {a = 1}}}": ["userdata", "[1,null,3]", ["a", 1]],
-        "#!lua\nreturn {bit.bxor(5, 3), struct.unpack('>H', '\\1\\2')}": [6, 258, 3],
-        "return redis.error_reply('MINE a\\r\\nb')": "-MINE a  b",
-        'return cjson.encode(cjson.decode(\'{"a":[1,null,"é/",{}]}\'))': '{"a":[1,null,"é\\/",{}]}',
-        "return {cmsgpack.pack({1, 'a'}, {k = true}):byte(1, -1)}": [0x92, 1, 0xA1, 97, 0x81, 0xA1, 107, 0xC3],
-        "local a, b = cmsgpack.unpack('\\147\\1\\192\\161x\\7') return {a[1], a[2] == nil, a[3], b}": [1, 1, "x", 7],
-        "return (pcall(cmsgpack.unpack, '\\147\\1'))": None,
-        "local t = {} for i = 1, 7997 do t[i] = i end return redis.call('rpush', 'many', unpack(t))": 7997,
-        "return redis.sha1hex('')": "da39a3ee5e6b4b0d3255bfef95601890afd80709",
-        "local t = {} t[1] = t return t": "-ERR the script's reply is nested too deeply",
-    }.items():
+    for script, expected in replies.items():
         assert await redis("EVAL", script, 1, "key", "argument") == expected, script
+
+
+async def test_script_with_a_syntax_error_is_not_loaded(redis):
     assert (await redis("SCRIPT", "LOAD", "return (")).startswith("-ERR Error compiling script")
 
 
 async def test_unpack_rejects_a_range_that_overflows(redis):
-    for bounds in ("0, 2^31 - 1", "-2, 2^31 - 1", "-2^31, -2", "-2^31", "2^31, 2^31 - 1", "0/0", "1, 7998"):
+    most = STACK_MAX - 3  # beside the table and two bounds
+    for bounds in ("0, 2^31 - 1", "-2, 2^31 - 1", "-2^31, -2", "-2^31", "2^31, 2^31 - 1", "0/0", f"1, {most + 1}"):
         reply = await redis("EVAL", f"return {{unpack({{1, 2, 3}}, {bounds})}}", 0)
         assert reply.startswith("-ERR user_script:1: too many results to unpack"), bounds
 
-    for bounds, count in {"'2'": 2, "nil, 1": 1, "1, -1": 0, "-2^31, -2^31 + 2": 3, "1, 7997": 7997}.items():
+    for bounds, count in {"'2'": 2, "nil, 1": 1, "1, -1": 0, "-2^31, -2^31 + 2": 3, f"1, {most}": most}.items():
         assert await redis("EVAL", f"return select('#', unpack({{1, 2, 3}}, {bounds}))", 0) == count, bounds
-    assert await redis("EVAL", "local t = {} for i = 1, 7999 do t[i] = i end return #{unpack(t)}", 0) == 7999
+
+
+async def test_unpack_may_fill_the_stack(redis):
+    fill = "local t = {} for i = 1, tonumber(ARGV[1]) do t[i] = i end "
+    assert await redis("EVAL", fill + "return #{unpack(t)}", 0, STACK_MAX - 1) == STACK_MAX - 1
+
+    push = fill + "return redis.call('rpush', 'many', unpack(t))"
+    assert await redis("EVAL", push, 0, STACK_MAX - 3) == STACK_MAX - 3
 
 
 async def test_failed_call_ends_the_script_even_if_its_reply_is_unread(redis):
@@ -132,11 +149,13 @@ async def test_rq_script_that_empties_a_queue_runs_in_slices(redis, monkeypatch)
     assert [await redis("EVAL", script, 1, "queue"), await redis("KEYS *")] == [20, ["rq:job:20"]]
 
 
+TAKE_JOB = (
+    "local job = redis.call('lpop', KEYS[1]) if job then redis.call('sadd', KEYS[1] .. ':done', job) end return job"
+)
+
+
 async def test_a_script_is_atomic_in_transactions_and_databases(server, redis):
-    script = (
-        "local job = redis.call('lpop', KEYS[1]) if job then redis.call('sadd', KEYS[1] .. ':done', job) end return job"
-    )
-    digest = await redis("SCRIPT", "LOAD", script)
+    digest = await redis("SCRIPT", "LOAD", TAKE_JOB)
     workers = [await server.connect() for _ in range(4)]
     for connection in (redis, *workers):
         await connection("SELECT 2")
@@ -146,8 +165,13 @@ async def test_a_script_is_atomic_in_transactions_and_databases(server, redis):
     assert sorted(taken, key=str) == [None, "b", "c", "d"]
     assert list(server.store.machine.names(b"", None)) == [b"__db2__:q:done"]
 
+
+async def test_a_script_that_another_write_overtakes_runs_again(server, redis):
+    digest = await redis("SCRIPT", "LOAD", TAKE_JOB)
+    await redis("SELECT 2")
+
     def interfere(op):
-        del server.store.apply_submitted
+        del server.store.apply_submitted  # only the first attempt is overtaken
         server.store.apply(
             commands.atomic_batch((), [steps.Push((b"__db2__:q",), left=1, elements=(b"urgent",), only_if_present=0)])
         )
@@ -165,11 +189,17 @@ async def test_a_script_gets_the_real_ids_of_its_events(redis):
         *ids, count, length = await redis("EVAL", script, 0)
         assert ([event for event, _ in await redis("XRANGE s - +")], count, length) == (ids, trimmed, 2)
 
+    # The clock is behind the stream's last id.
     await redis("XADD s 99999999999999-5 f v")
     assert await redis("EVAL", f"return {add}", 0) == "99999999999999-6"
 
-    digest = await redis("SCRIPT", "LOAD", f"return {add}")
-    assert "after XADD with the id *" in (await redis.transaction("XADD s * f v", f"EVALSHA {digest} 0"))[1]
+
+async def test_a_script_is_refused_what_it_cannot_predict_about_a_stream(redis):
+    await redis("XADD s 99999999999999-5 f v")
+    digest = await redis("SCRIPT", "LOAD", "return redis.call('xadd', 's', 'maxlen', 3, '*', 'f', 'v')")
+
+    _, refusal = await redis.transaction("XADD s * f v", f"EVALSHA {digest} 0")
+    assert "after XADD with the id *" in refusal
     assert "not allowed" in await redis("EVAL", "return redis.call('xclaim', 's', 'g', 'c', 0, '1-1')", 0)
 
 
@@ -188,7 +218,8 @@ async def test_script_is_sandboxed_and_leaves_no_state(server, redis):
 
     if sys.platform == "linux":
         bounds = Path(f"/proc/{server.server._services.lua._process.pid}/limits").read_text()
-        assert next(line for line in bounds.splitlines() if "open files" in line).split()[3:5] == ["0", "0"]
+        *_, soft, hard, _unit = next(line for line in bounds.splitlines() if "open files" in line).split()
+        assert (soft, hard) == ("0", "0")
 
 
 async def test_runaway_script_is_stopped_without_effect_and_the_next_runs(redis, monkeypatch):
@@ -261,16 +292,17 @@ async def test_large_replies_to_and_from_a_script_are_converted_in_slices(redis,
     for name, value in (("SLICE_ITEMS_MAX", 16), ("TURN_ITEMS_MAX", 64), ("SLICE_SMALL_ITEMS_MAX", 8)):
         monkeypatch.setattr(limits, name, value)
 
-    converters = [mock.Mock(side_effect=getattr(interpreter, name)) for name in ("_to_lua", "_from_lua")]
-    monkeypatch.setattr(interpreter, "_to_lua", converters[0])
-    monkeypatch.setattr(interpreter, "_from_lua", converters[1])
+    to_lua = mock.Mock(side_effect=interpreter._to_lua)
+    from_lua = mock.Mock(side_effect=interpreter._from_lua)
+    monkeypatch.setattr(interpreter, "_to_lua", to_lua)
+    monkeypatch.setattr(interpreter, "_from_lua", from_lua)
 
     running = asyncio.create_task(redis("EVAL", "return {1, redis.call('LRANGE', KEYS[1], 0, -1)}", 1, "list"))
     most_in_a_turn = 0
     while not running.done():
-        before = sum(each.call_count for each in converters)
+        before = to_lua.call_count + from_lua.call_count
         await asyncio.sleep(0)
-        most_in_a_turn = max(most_in_a_turn, sum(each.call_count for each in converters) - before)
+        most_in_a_turn = max(most_in_a_turn, to_lua.call_count + from_lua.call_count - before)
 
     assert running.result() == [1, names]
     assert 0 < most_in_a_turn <= 2 * limits.TURN_ITEMS_MAX

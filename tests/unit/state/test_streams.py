@@ -57,11 +57,18 @@ def event_ids(result: OpResult) -> list[str]:
     return [show_id(each.id if isinstance(each, Event) else each) for each in unpack_delivered(result.detail).events]
 
 
+def claim_op(consumer: bytes, *events: str, **options: Any) -> Op:
+    ids = tuple(map(parse_id, events))
+    claim_options = stream_actions.DEFAULT_CLAIM._replace(**options)
+    claim = stream_actions.Claim(b"g", consumer, idle_ms=0, ids=ids, options=claim_options, bytes_max=1_000)
+    return consume(STREAM, claim)
+
+
 def machine_with_group(*values: bytes, level: int = LEVEL, **bounds: int) -> Machine:
     machine = new_machine(level)
     if bounds:
         settings = {"events": 0, "size": 0, "ms": 0, "discard": 0} | bounds
-        apply_op(machine, stream(STREAM, stream_actions.SetBounds(*settings.values())))
+        apply_op(machine, stream(STREAM, stream_actions.SetBounds(**settings)))
 
     create = stream_actions.CreateGroup(b"g", after=FIRST_ID, read=-1, create_stream=1)
     assert apply_op(machine, stream(STREAM, create)).status == APPLIED
@@ -107,7 +114,7 @@ def test_consumers_share_the_events_and_each_is_acknowledged_once() -> None:
     assert consume_new(machine, b"y") == []
 
     ack = stream(STREAM, stream_actions.Ack(b"g", (parse_id("1"), parse_id("3"))))
-    assert [apply_op(machine, ack).version, apply_op(machine, ack).version] == [2, 0]
+    assert [apply_op(machine, ack).amount, apply_op(machine, ack).amount] == [2, 0]
 
     read_own = stream_actions.ReadOwn(b"g", b"x", count=10, bytes_max=1000, after=FIRST_ID)
     assert event_ids(apply_op(machine, consume(STREAM, read_own))) == ["2-0"]
@@ -123,12 +130,11 @@ def test_idle_pending_events_can_be_claimed() -> None:
     assert event_ids(apply_op(machine, idle, at=1_200)) == []
     assert event_ids(apply_op(machine, idle, at=1_500)) == ["1-0", "2-0"]
 
-    claim = consume(STREAM, stream_actions.Claim(b"g", b"z", 0, (parse_id("2"),), stream_actions.DEFAULT_CLAIM, 1000))
-    assert event_ids(apply_op(machine, claim, at=1_500)) == ["2-0"]
+    assert event_ids(apply_op(machine, claim_op(b"z", "2"), at=1_500)) == ["2-0"]
     group = machine.streams.get(STREAM).groups[b"g"]  # type: ignore[union-attr]
     assert [(consumer, times) for consumer, _, times in group.pending.values()] == [(b"y", 2), (b"z", 3)]
 
-    assert apply_op(machine, stream(STREAM, stream_actions.DeleteConsumer(b"g", b"z"))).version == 1
+    assert apply_op(machine, stream(STREAM, stream_actions.DeleteConsumer(b"g", b"z"))).amount == 1
     assert list(group.pending) == [parse_id("1")]
 
 
@@ -177,8 +183,7 @@ def test_forced_claim_is_bounded_at_admission() -> None:
     machine = with_settings(machine_with_group(b"a", b"b", b"c"), stream_pending_max=2)
 
     def claim(*events: str, force: int = 1) -> list[str]:
-        claim_options = stream_actions.DEFAULT_CLAIM._replace(force=force)
-        op = consume(STREAM, stream_actions.Claim(b"g", b"c", 0, tuple(map(parse_id, events)), claim_options, 1_000))
+        op = claim_op(b"c", *events, force=force)
         if (refused := check_claim_bound(machine, op)) is not None:
             raise refused
         return event_ids(apply_op(machine, op))
@@ -248,10 +253,10 @@ def test_bytes_are_limited_per_stream_and_across_all_streams() -> None:
     assert [apply_op(machine, add_op(b"x" * 900)).status for _ in range(3)] == [APPLIED, APPLIED, STREAM_FULL]
 
     trim = stream_actions.Trim(stream_actions.KeepNewest(length=1, limit=0))
-    assert apply_op(machine, stream(STREAM, trim)).version == 1
+    assert apply_op(machine, stream(STREAM, trim)).amount == 1
     assert apply_op(machine, add_op(b"x" * 900)).status == APPLIED
 
-    assert apply_op(machine, stream(STREAM, stream_actions.Remove())).version == 2
+    assert apply_op(machine, stream(STREAM, stream_actions.Remove())).amount == 2
     assert (len(machine.streams), machine.streams.bytes, machine.streams.digest) == (0, 0, 0)
 
 
@@ -298,7 +303,8 @@ def test_late_acknowledgement_aborts_its_transaction() -> None:
     done = wire.typed((OP_TXN, (), [(OP_PUT, b"k", b"done", 0), ack, add_op()], ()))
 
     result = apply_op(machine, done)
-    assert (result.status, unpack_results(result.detail)[1][:2]) == (APPLIED, (1, 1))
+    _, (put_version, acknowledged, _event_id) = unpack_results(result.detail)
+    assert (result.status, put_version, acknowledged) == (APPLIED, 1, 1)
 
     assert apply_op(machine, done).status == EVENT_NOT_PENDING
     assert (machine.revision, machine.streams.events) == (1, 2)
@@ -347,28 +353,27 @@ def test_missing_stream_or_group_and_duplicate_group_are_reported() -> None:
     assert apply_op(machine, stream(STREAM, create)).status == GROUP_EXISTS
 
     gone = apply_op(machine, consume(STREAM, stream_actions.ReadNew(b"other", b"c", count=1, bytes_max=1, no_ack=0)))
-    assert (gone.status, gone.version) == (STREAM_NOT_FOUND, 1)
+    assert (gone.status, gone.is_group_missing) == (STREAM_NOT_FOUND, True)
 
     absent = apply_op(machine, stream(b"other", create))
-    assert (absent.status, absent.version) == (STREAM_NOT_FOUND, 0)
+    assert (absent.status, absent.is_group_missing) == (STREAM_NOT_FOUND, False)
 
 
 @pytest.mark.parametrize(
     "op",
     [
-        (OP_STREAM, 0, STREAM, (b"12", b"", None, 0)),
-        (OP_STREAM, 0, STREAM, (b"", "text", None, 0)),
-        (OP_STREAM, 0, STREAM, (b"", b"", (9, 1, 0), 0)),
-        (OP_STREAM, 0, STREAM, (b"", b"", None)),
-        (OP_STREAM, 2, STREAM, ([b"x" * 15],)),
-        (OP_STREAM, -1, STREAM, ()),
-        (OP_STREAM, 3, "text", ()),
-        (OP_CONSUME, 0, STREAM, (b"g", b"c", -1, 0, 0)),
-        (OP_CONSUME, 0, STREAM, (b"g", b"c", 1, 0, 0), "text"),
-        (OP_CONSUME, 0, STREAM, (b"g", b"c", 1, 0, 0), b"once", 0),
-        (OP_CONSUME, 2, STREAM, (b"g", b"c", 0, (), (0, 0), 0)),
+        pytest.param((OP_STREAM, 0, STREAM, (b"12", b"", None, 0)), id="add with a short id"),
+        pytest.param((OP_STREAM, 0, STREAM, (b"", "text", None, 0)), id="add with text for its event"),
+        pytest.param((OP_STREAM, 0, STREAM, (b"", b"", (9, 1, 0), 0)), id="add with an unknown trim rule"),
+        pytest.param((OP_STREAM, 0, STREAM, (b"", b"", None)), id="add with a missing argument"),
+        pytest.param((OP_STREAM, 2, STREAM, ([b"x" * 15],)), id="delete with a short id"),
+        pytest.param((OP_STREAM, -1, STREAM, ()), id="negative action"),
+        pytest.param((OP_STREAM, 3, "text", ()), id="text for the name"),
+        pytest.param((OP_CONSUME, 0, STREAM, (b"g", b"c", -1, 0, 0)), id="read with a negative count"),
+        pytest.param((OP_CONSUME, 0, STREAM, (b"g", b"c", 1, 0, 0), "text"), id="text for the idempotency key"),
+        pytest.param((OP_CONSUME, 0, STREAM, (b"g", b"c", 1, 0, 0), b"once", 0), id="one field too many"),
+        pytest.param((OP_CONSUME, 2, STREAM, (b"g", b"c", 0, (), (0, 0), 0)), id="claim with too few options"),
     ],
-    ids=str,
 )
 def test_malformed_stream_operations_are_rejected(op: Any) -> None:
     assert not wire.is_accepted(op)
@@ -390,17 +395,35 @@ def random_op(rng: random.Random) -> Op:
             lambda: add_op(bytes(rng.randint(0, 30)), name=name),
             lambda: add_op(b"v", name=name),
             lambda: stream(
-                name, stream_actions.CreateGroup(rng.choice([b"g", b"h"]), rng.choice([b"", event]), -1, flag)
+                name,
+                stream_actions.CreateGroup(
+                    rng.choice([b"g", b"h"]), after=rng.choice([b"", event]), read=-1, create_stream=flag
+                ),
             ),
-            lambda: consume(name, stream_actions.ReadNew(b"g", consumer, rng.randint(0, 3), 50, rng.randint(0, 1))),
-            lambda: consume(name, stream_actions.ReadOwn(b"g", consumer, 2, 50, event)),
+            lambda: consume(
+                name,
+                stream_actions.ReadNew(b"g", consumer, count=rng.randint(0, 3), bytes_max=50, no_ack=rng.randint(0, 1)),
+            ),
+            lambda: consume(name, stream_actions.ReadOwn(b"g", consumer, count=2, bytes_max=50, after=event)),
             lambda: consume(
                 name,
                 stream_actions.Claim(
-                    b"g", consumer, 3, (event,), stream_actions.ClaimOptions(1, -1, -1, rng.randint(0, 1), 0, event), 50
+                    b"g",
+                    consumer,
+                    idle_ms=3,
+                    ids=(event,),
+                    options=stream_actions.ClaimOptions(
+                        idle_ms=1, delivered_ms=-1, times=-1, force=rng.randint(0, 1), ids_only=0, last_id=event
+                    ),
+                    bytes_max=50,
                 ),
             ),
-            lambda: consume(name, stream_actions.ClaimIdle(b"g", consumer, 3, event, 2, rng.randint(0, 1), 50)),
+            lambda: consume(
+                name,
+                stream_actions.ClaimIdle(
+                    b"g", consumer, idle_ms=3, start=event, count=2, ids_only=rng.randint(0, 1), bytes_max=50
+                ),
+            ),
             lambda: stream(name, stream_actions.Ack(b"g", (event, parse_id(str(rng.randint(0, 40)))))),
             lambda: stream(name, stream_actions.Delete((event,))),
             lambda: stream(
