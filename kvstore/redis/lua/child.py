@@ -33,7 +33,7 @@ RETURN: Final = 2
 
 _DEPTH_MAX: Final = 64  # the deepest nesting of a script's reply
 _SCRIPTS_MAX: Final = 256
-_GARBAGE_BYTES_MAX: Final = 1 << 20  # what earlier scripts may leave in the memory of the next
+_GARBAGE_BYTES_MAX: Final = 1 << 20  # what earlier scripts may leave to the next, beyond the size of the cached scripts
 # Commands that need no reply are collected up to these bounds before they are sent.
 _SENT_WORDS_MAX: Final = 384
 _SENT_BYTES_MAX: Final = 256 << 10
@@ -118,7 +118,8 @@ class Sandbox:
 
     def _collect_garbage(self) -> None:
         """Free what a large script has left. At its memory limit, Lua 5.1 fails without collecting first."""
-        if self._lua.get_memory_used() > self._live_bytes + _GARBAGE_BYTES_MAX:
+        # A collection walks all cached scripts, so it waits until it can free as much as they take.
+        if self._lua.get_memory_used() > 2 * self._live_bytes + _GARBAGE_BYTES_MAX:
             self._lua.gccollect()
             self._live_bytes = self._lua.get_memory_used()
 

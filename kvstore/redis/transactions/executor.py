@@ -42,7 +42,7 @@ from kvstore.model.footprints import ALL_KEYS, Footprint, first_key
 from kvstore.model.operations import within_limits
 from kvstore.model.primitives import Level
 from kvstore.model.step_properties import STEPS, QuotaRole
-from kvstore.model.steps import Guard, Step, StepResult
+from kvstore.model.steps import Expire, Guard, Step, StepResult
 from kvstore.node import queries
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.node.store import NodeStore
@@ -67,7 +67,7 @@ REDIS_CLAIM_AFTER_ATTEMPTS: Final = 3
 REDIS_CLAIM_AFTER_S: Final = 0.1
 
 # The errors that one call can cause for its whole group, or several calls by their sum. Nothing was applied.
-_CONTENT_ERRORS: Final = frozenset({"ERR", "STORAGEFULL", "STREAMFULL", "TOOLARGE", "UPGRADEINCOMPLETE"})
+_CONTENT_ERRORS: Final = frozenset({"ERR", "STREAMFULL", "TOOLARGE", "UPGRADEINCOMPLETE"})
 # A script that only reads runs again if the times to live that it has seen are older than this.
 _TTL_AGE_MS_MAX: Final = 100
 
@@ -313,7 +313,7 @@ class Executor:
             error = _failed(failure)
             replies = [error] * len(group)
 
-        if error is not None and len(group) > 1 and code_of(error) in _CONTENT_ERRORS:
+        if error is not None and _may_fare_better_alone(group, error):
             await self._commit_one_by_one(group, level, queue)
             return
 
@@ -439,7 +439,8 @@ class Executor:
         What a batch records beside a pop may use the consumers' reserve (`kvstore.node.admission.quota`). In a group,
         that would let producers use it up.
         """
-        roles_by_call = [{STEPS[step_type].quota_role for step_type in types} for types in view.step_types if types]
+        # A new time to live is no producer's change: alone, it would be admitted as that of a lock.
+        roles_by_call = [{STEPS[kind].quota_role for kind in types if kind is not Expire} for types in view.step_types]
         has_consumer = any(QuotaRole.POP in roles for roles in roles_by_call)
         has_producer = any(QuotaRole.BOOKKEEPING in roles and QuotaRole.POP not in roles for roles in roles_by_call)
         if not (has_consumer and has_producer):
@@ -611,6 +612,18 @@ def _guards_cover_reads(attempts: _Attempts, view: View) -> bool:
         return False
     # Only a stream's guard has a mark. It still holds if the stream is removed over HTTP and gets the same ids again.
     return not any(guard.mark for guard in view.guards())
+
+
+def _may_fare_better_alone(group: Sequence[_Queued], error: Error) -> bool:
+    """Whether some calls of `group` may have got `error` only because of the others."""
+    if len(group) == 1:
+        return False
+    if code_of(error) != "STORAGEFULL":
+        return code_of(error) in _CONTENT_ERRORS
+
+    # A full store refuses all clients of a busy counter alike. Asking the leader about each would take them seconds.
+    names = {queued.call.arguments[0].upper() for queued in group}
+    return len(names) > 1 or names.pop().startswith(b"EVAL")
 
 
 def _is_overdue(call: Call) -> bool:

@@ -1,6 +1,7 @@
 """Scripts of several clients on one key share a commit, but none fails because of another."""
 
 import asyncio
+from unittest import mock
 
 import pytest
 
@@ -9,8 +10,9 @@ from kvstore.errors import MembersUnreachable, StorageFull, StreamFull, UpgradeI
 from kvstore.model import commands, steps
 from kvstore.model.settings import database_bytes_max
 from kvstore.redis.deadline import Deadline
+from kvstore.redis.lua.child import Sandbox
 from kvstore.state.effects import work
-from tests.support.servers.redis_server import TextRedisFixture, send_as_group
+from tests.support.servers.redis_server import TextRedisFixture, send_as_group, send_commands_as_group
 from tests.support.steady import eventually
 
 pytest.importorskip("lupa")
@@ -98,6 +100,20 @@ async def test_garbage_of_earlier_scripts_does_not_count_against_the_memory_limi
     assert [await redis("EVAL", fills_50_mb, 0, run) for run in range(6)] == [500] * 6
 
 
+@pytest.mark.parametrize(("garbage_mb", "is_collected"), [(4, False), (20, True)])
+def test_garbage_is_collected_once_it_outweighs_what_is_in_use(garbage_mb, is_collected):
+    sandbox = Sandbox(limits.LUA_MEMORY_BYTES_MAX)
+    lua = sandbox._lua
+    lua.execute(b"cached = string.rep('x', 8e6)")
+    sandbox._collect_garbage()
+    lua.execute(b"collectgarbage('stop') for i = 1, ... do local garbage = cached:sub(1, 1e6 + i) end", garbage_mb)
+    bytes_before = lua.get_memory_used()
+
+    sandbox._collect_garbage()
+
+    assert (lua.get_memory_used() < bytes_before) == is_collected
+
+
 async def test_arguments_of_earlier_scripts_do_not_count_against_the_memory_limit(redis):
     for number in range(80):  # 72 MB in all
         assert await redis("EVAL", f"return {number}", 0, str(number).rjust(LARGE_BYTES)) == number
@@ -122,6 +138,27 @@ async def test_consumers_do_not_inherit_the_refusal_of_a_producer(server, redis,
 
     assert produced.startswith(f"-{error.__name__.upper()}")
     assert others == ["a", 1]
+
+
+@pytest.mark.parametrize(
+    ("last_command", "last_reply", "commits"),
+    [
+        pytest.param("INCR k", "-STORAGEFULL", 1, id="the same command"),
+        pytest.param("GETEX k", "7", 3, id="another command"),
+    ],
+)
+async def test_full_store_refuses_a_busy_counter_at_once(server, redis, last_command, last_reply, commits):
+    await redis("SET k 7")
+    server.store.apply_submitted = mock.Mock(side_effect=StorageFull("refused", outcome="not_applied"))
+    server.store.calls.clear()
+    clients = [await server.connect() for _ in range(3)]
+    words = [command.split() for command in ("INCR k", "incr k", last_command)]
+
+    await send_commands_as_group(server.server, "k", list(zip(clients, words, strict=True)))
+    replies = [await client.read() for client in clients]
+
+    assert [reply.split()[0] for reply in replies] == ["-STORAGEFULL", "-STORAGEFULL", last_reply]
+    assert write_count(server) == commits
 
 
 @pytest.mark.parametrize(("full", "commits"), [("store", 2), ("its database", 2), ("another database", 1)])
@@ -201,6 +238,7 @@ async def test_consumers_of_a_full_store_still_share_a_commit(server, redis):
     [
         pytest.param(POP_AND_RECORD, 1, id="consumer"),
         pytest.param("return redis.call('LLEN', 'k')", 1, id="reader"),
+        pytest.param("return redis.call('PEXPIRE', 'k', 600000)", 1, id="heartbeat"),
         pytest.param("return redis.call('HSET', 'taken', 'new', 1)", 3, id="producer"),
     ],
 )

@@ -157,10 +157,19 @@ class TextRedisFixture(RedisFixture):
 
 async def send_as_group(server: RedisServer, key: str, scripts: Sequence[tuple[RedisConnection, str]]) -> None:
     """Send each script on its connection, declaring `key`, so that all share one group in this order."""
+    await send_commands_as_group(
+        server, key, [(connection, ("EVAL", script, 1, key)) for connection, script in scripts]
+    )
+
+
+async def send_commands_as_group(
+    server: RedisServer, key: str, commands: Sequence[tuple[RedisConnection, Sequence[str | int]]]
+) -> None:
+    """Like `send_as_group`, for any commands that read and write only `key`."""
     executor = server._services.executor
     async with executor.key_locks.hold([key.encode()]):
-        for count, (connection, script) in enumerate(scripts, start=1):
-            connection.write("EVAL", script, 1, key)
+        for count, (connection, words) in enumerate(commands, start=1):
+            connection.write(*words)
             await eventually(lambda count=count: sum(map(len, executor._waiting.values())) == count)
 
 
