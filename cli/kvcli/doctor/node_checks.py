@@ -14,7 +14,7 @@ from kvcli.doctor.report import Evidence, Finding, Outcome
 from kvcli.exit_codes import Exit
 from kvcli.help.cluster_diagnosis import catch_up_progress
 from kvcli.help.sizes import duration
-from kvstore.limits import DATA_ALARM_SHARE, ETCD_HISTORY_DATA_SHARE
+from kvstore.limits import DATA_ALARM_SHARE, ETCD_HISTORY_BYTES_MAX, ETCD_HISTORY_DATA_SHARE
 from kvstore.model.results import ClusterView
 from kvstore.tls.expiry import expired_message
 from kvstore.util.plurals import plural
@@ -122,11 +122,11 @@ def _data_bound_advice(evidence: Evidence) -> list[Finding]:
     if any(stored >= DATA_ALARM_SHARE * advised_bytes for stored in evidence.values("kv_data_bytes").values()):
         todo = "enlarge the volume to five times data_bytes_max; a bound that suits it now is too low for the data"
     else:
-        # `listen_etcd` has sized the history for the old bound, so old values alone could fill the new one.
-        history_bytes = advised_bytes * ETCD_HISTORY_DATA_SHARE
+        # A history that was sized for the old bound, as by `listen_etcd`, could alone fill the new one.
+        history_bytes = min(advised_bytes * ETCD_HISTORY_DATA_SHARE, ETCD_HISTORY_BYTES_MAX)
         todo = (
-            f"set data_bytes_max={int(advised_bytes) >> 20}MiB on all nodes (kv cluster set) and, with listen_etcd, "
-            f"history_bytes_max to at most {int(history_bytes) >> 20}MiB (kv settings set); or enlarge the volume"
+            f"set data_bytes_max={int(advised_bytes) >> 20}MiB on all nodes (kv cluster set), and keep "
+            f"history_bytes_max within {int(history_bytes) >> 20}MiB (kv settings set); or enlarge the volume"
         )
     return [Finding("data_bound", detail, todo, Exit.OK)]
 

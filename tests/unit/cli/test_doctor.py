@@ -228,12 +228,15 @@ class TestDataBound:
         assert report.findings[0].todo.startswith(todo)
         assert finding_codes(diagnose(*scrapes)) == []
 
-    def test_advice_keeps_the_history_from_filling_the_lower_bound(self) -> None:
-        scrapes = cluster({"n2": metrics(kv_disk_size_bytes=2 * GIB, kv_disk_free_bytes=2 * GIB)})
+    @pytest.mark.parametrize(("volume_gib", "history_mib"), [(2, 102), (200, 512)])
+    def test_advice_keeps_the_history_from_filling_the_lower_bound(self, volume_gib: int, history_mib: int) -> None:
+        size = volume_gib * GIB
+        node = metrics(kv_disk_size_bytes=size, kv_disk_free_bytes=size, kv_data_limit_bytes=size / 2)
+        scrapes = cluster(dict.fromkeys(NAMES, node))
 
         report = examine(Evidence(scrapes, now_s=NOW_S, production=True))
 
-        assert "history_bytes_max to at most 102MiB" in report.findings[0].todo
+        assert f"keep history_bytes_max within {history_mib}MiB" in report.findings[0].todo
 
     @pytest.mark.parametrize(
         "changes",
