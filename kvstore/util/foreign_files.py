@@ -30,7 +30,8 @@ class ForeignFile(NamedTuple):
 def recognize(head: bytes, path: str) -> ForeignFile | None:
     """The kind of the file at `path` that begins with `head`; None if it is not known."""
     product = "valkey" if b"valkey-ver" in head[:HEAD_BYTES] else "redis"
-    wait_until_loaded = _wait_for(f"{product}-cli -p 6390 ping | grep -q PONG")
+    # The loop also ends if the server in the background has exited.
+    wait_until_loaded = f"while kill -0 $! && ! {product}-cli -p 6390 ping | grep -q PONG; do sleep 1; done"
     if _APPEND_ONLY.match(head, endpos=HEAD_BYTES):
         return _with_commands(
             "an append-only file of Redis or Valkey",
@@ -55,16 +56,11 @@ def recognize(head: bytes, path: str) -> ForeignFile | None:
             f"etcdctl snapshot restore {shlex.quote(path)} --data-dir restored.etcd",
             f"etcd --data-dir restored.etcd --listen-client-urls {_ETCD_URL} --advertise-client-urls {_ETCD_URL} "
             "--listen-peer-urls http://127.0.0.1:2391 &",
-            _wait_for(f"etcdctl --endpoints {_ETCD_URL} endpoint health"),
+            # etcdctl itself waits for the server, up to its timeout.
             f"etcdctl --endpoints {_ETCD_URL} --command-timeout 10m get --prefix '' -w json "
             "| kv import --skip-leased -",
         )
     return None
-
-
-def _wait_for(check: str) -> str:
-    """A shell loop that ends when `check` succeeds, or the server in the background has exited."""
-    return f"while kill -0 $! && ! {check}; do sleep 1; done"
 
 
 def _with_commands(kind: str, instruction: str, *commands: str) -> ForeignFile:
