@@ -488,7 +488,7 @@ class DeadlineExceeded(KvError):
 
 
 class StorageFull(KvError):
-    """A majority lacks room on disk, or stored data has reached its bound; reads and deletes go on."""
+    """A majority lacks room on disk, or stored data has reached its bound; reads go on, and usually deletes."""
 
     code = "storage_full"
     status = 507

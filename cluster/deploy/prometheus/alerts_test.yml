@@ -381,8 +381,9 @@ tests:
             exp_annotations:
               summary: 'n1 has no room for new entries'
               description: >-
-                The node accepts only deletes. Once a majority is in this state, writes are refused with 507; reads
-                still work. Free disk space or delete keys. The node then recovers by itself.
+                The node accepts only deletes, while its reserve lasts. Once a majority is in this state, writes are
+                refused with 507; reads still work. Free disk space, and the node recovers by itself. Deleting keys may
+                not suffice.
               runbook: docs/runbooks/disk-full.md
   - name: KvStorageFull does not fire
     interval: 1m

@@ -37,7 +37,7 @@ from kvstore.raft.interfaces import Engine, ProposalCallback
 
 log = structlog.get_logger()
 
-DISK_FULL_DETAIL: Final = "a majority of the voters has no room on disk; deletes are still accepted"
+DISK_FULL_DETAIL: Final = "a majority of the voters has no room on disk; deletes work while the reserve lasts"
 
 
 class NotProposed(Exception):
