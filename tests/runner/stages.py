@@ -173,8 +173,8 @@ def _short_stages() -> list[Stage]:
         Stage("layers", _program("lint-imports")),
         _tests("unit", *_UNIT, processes=2),
         _tests("integration-core", *_CORE_INTEGRATION, processes=3),
-        # It only computes, so it uses the time in which other tests wait.
-        replace(_tests("sim-core", *_CORE_SIM, processes=2), starts_with="integration-core"),
+        # It only computes, so it uses the time in which the other two stages collect their tests or wait.
+        replace(_tests("sim-core", *_CORE_SIM, processes=2), starts_with="unit"),
     ]
 
 
