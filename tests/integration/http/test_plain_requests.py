@@ -131,6 +131,10 @@ async def responses_to(batches: list[list[bytes]], *, aiohttp: bool) -> list[obj
     found: list[object] = []
     try:
         conn = await node.connect()
+        # The server may refuse a request by its first byte, and answer the rest with a reset. asyncio would then drop
+        # the response that it has already received.
+        conn.reader.set_exception = lambda _reset: conn.reader.feed_eof()
+
         if aiohttp:  # aiohttp takes over a connection whose request is incomplete, so send one byte ahead
             await conn.send(batches[0][0][:1])
             connections = node.server._connections
