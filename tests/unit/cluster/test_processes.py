@@ -23,7 +23,13 @@ def _source_of_states(request, monkeypatch):
 
 @pytest.fixture
 def child() -> Iterator[subprocess.Popen[bytes]]:
-    with subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"]) as started:
+    """A process that has answered once, so `--stalls` has finished pausing and resuming it."""
+    program = "import signal; print(input(), flush=True); signal.pause()"
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as started:
+        started.stdin.write(b"ready\n")
+        started.stdin.flush()
+        assert started.stdout.readline() == b"ready\n"
+
         yield started
         started.kill()
 
