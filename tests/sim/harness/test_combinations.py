@@ -1,6 +1,8 @@
 """The enumeration of fault combinations: its plan, a slice of its trials, and faults of the store that it must find."""
 
+import asyncio
 import json
+from copy import copy
 from unittest import mock
 
 import pytest
@@ -9,11 +11,13 @@ from click.testing import CliRunner
 from kvcli.commands.chaos_odds import odds
 from kvjepsen.mutants.health import never_ready_again, no_step_down, ready_on_contact
 from kvjepsen.odds.combinations.plan import Combination, ComponentFault, plan_combinations, predict
-from kvjepsen.odds.combinations.trial import run_combination
+from kvjepsen.odds.combinations.trial import _Trial, run_combination
 from kvjepsen.odds.plan import LEVELS
+from kvstore.model.primitives import Level
 from kvstore.node.health.overdue_syncs import OverdueSyncs
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.hinted.local_writes import _SyncWait
+from kvstore.testing.cluster import SimNode
 from tests.support.long_cases import long_after, long_except
 
 
@@ -124,3 +128,25 @@ def test_command_refuses_options_that_do_not_fit(options, message):
     result = CliRunner().invoke(odds, ["--combinations", "2", *options])
     assert result.exit_code == 2
     assert message in result.output
+
+
+def test_contents_are_checked_only_after_every_write_has_ended(monkeypatch):
+    put = SimNode.put
+    check_contents = _Trial._check_contents
+    writes_at_check = []
+
+    async def slow_put(node, **options):
+        if options["level"] is Level.QUORUM:
+            await asyncio.sleep(1)
+        return await put(node, **options)
+
+    def record_and_check(trial):
+        writes_at_check.extend(map(copy, trial._writes))
+        check_contents(trial)
+
+    monkeypatch.setattr(SimNode, "put", slow_put)
+    monkeypatch.setattr(_Trial, "_check_contents", record_and_check)
+
+    assert run_combination(combination(3, "12 cut"), seed=1).problems == []
+    assert writes_at_check
+    assert [write for write in writes_at_check if write.ended_s is None] == []

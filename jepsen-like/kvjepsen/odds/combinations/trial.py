@@ -183,6 +183,9 @@ class _Trial:
             nodes = range(self._combination.n)
             if any(not self._is_ready(node) or self._node(node).hints_pending for node in nodes):
                 continue
+            # A write that is still in flight could commit after those at ALL, and not be on every node at the check.
+            if any(write.ended_s is None for write in self._writes):
+                continue
             if all(await asyncio.gather(*(self._write(node, "all") for node in nodes))):
                 return
 
