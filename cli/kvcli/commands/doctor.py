@@ -28,7 +28,7 @@ _SCRAPE_ROUNDS_MAX: Final = 3
 def doctor(everything: bool, production: bool) -> int:
     """Check every node, and suggest a remedy for each problem: endpoints, leader, quorum and its margin, even sizes,
     equal contents, alarms, lag, disk, memory, clocks, versions, certificates, auth, backups, open files, and
-    growing tables. One endpoint is enough: the others are discovered.
+    growing tables. One endpoint is enough: the others are discovered. Remedies cite pages in the repository.
 
     With --production and the profile of 'kv cluster init', it also compares the nodes with that directory.
 
