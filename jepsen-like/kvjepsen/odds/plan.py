@@ -1,4 +1,9 @@
-"""Plans availability trials, with their expected results, and random node failures over time. Does no I/O."""
+"""Decides which nodes an availability experiment fails, and which levels must then be served. Does no I/O.
+
+The expected result depends only on the number of live nodes, not on which they are or which was leader: ONE needs one,
+QUORUM a majority, and ALL every node. `plan_trials` chooses subsets that fail at once, and `draw_schedule` failures
+and repairs over time.
+"""
 
 import random
 from collections.abc import Sequence
@@ -7,14 +12,6 @@ from typing import Any, Final, Literal, NamedTuple
 
 from kvstore.availability import majority
 from kvstore.availability.zones import layout_name
-
-# -- Trials and their expected results
-#
-# A trial fails a subset of n nodes, with or without the leader, and attempts one write at each level. Its id identifies
-# it completely, so the results of several runs can be combined and no trial runs twice.
-#
-# The expected result depends only on the number of live nodes, not on which they are or which was leader: ONE needs
-# one, QUORUM a majority, and ALL every node.
 
 NodeFailure = Literal["kill", "pause", "isolate"]
 FAULTS: Final[tuple[NodeFailure, ...]] = ("kill", "pause", "isolate")
@@ -75,7 +72,10 @@ class Trial(NamedTuple):
 
     @property
     def id(self) -> str:
-        """The trial's name, which is unique among the trials with the same seed and kind of fault."""
+        """The trial's name, which is unique among the trials with the same seed and kind of fault.
+
+        So the results of several runs can be combined, and no trial runs twice.
+        """
         if self.zones:
             return f"n{self.layout.name}/p{self.p!r}/z{self.zone_p!r}/{self.number}"
         if self.p is not None:
@@ -154,14 +154,6 @@ def plan_trials(layouts: Sequence[Layout], ps: Sequence[float], trials: int, see
     return plan
 
 
-# -- Failures over time
-#
-# Each node fails and recovers after exponentially distributed times.
-# Such a plan starts in the steady state: each node is initially down with probability MTTR / (MTTF + MTTR), and since
-# the distribution is memoryless, the first interval is like any other. So the shares and frequencies in
-# `kvstore.availability` are the expected values for every plan, however short.
-
-
 class FailureModel(NamedTuple):
     """The parameters of a run with random failures: n nodes, their mean times to failure and to repair, and the
     duration.
@@ -195,7 +187,12 @@ class Outage(NamedTuple):
 
 
 def draw_schedule(failure_model: FailureModel) -> list[NodeChange]:
-    """Draw the times at which nodes fail and recover, in time order. The same model gives the same times."""
+    """Draw the times at which nodes fail and recover, in time order. The same model gives the same times.
+
+    The intervals are exponentially distributed. The schedule starts in the steady state: each node is initially down
+    with probability MTTR / (MTTF + MTTR), and since the distribution is memoryless, the first interval is like any
+    other. So the shares and frequencies in `kvstore.availability` are the expected values of even a short schedule.
+    """
     changes = []
     for name in node_names(failure_model.n):
         rng = random.Random(f"lives {failure_model.seed} {failure_model.n} {name}")
