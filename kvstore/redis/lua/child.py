@@ -33,7 +33,7 @@ RETURN: Final = 2
 
 _DEPTH_MAX: Final = 64  # the deepest nesting of a script's reply
 _SCRIPTS_MAX: Final = 256
-_GARBAGE_BYTES_MAX: Final = 1 << 20  # what earlier scripts may leave to the next, beyond the size of the cached scripts
+_GARBAGE_BYTES_MAX: Final = 1 << 20  # garbage may exceed the size of the cached scripts by this much
 # Commands that need no reply are collected up to these bounds before they are sent.
 _SENT_WORDS_MAX: Final = 384
 _SENT_BYTES_MAX: Final = 256 << 10

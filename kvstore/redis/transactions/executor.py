@@ -67,6 +67,7 @@ REDIS_CLAIM_AFTER_ATTEMPTS: Final = 3
 REDIS_CLAIM_AFTER_S: Final = 0.1
 
 # The errors that one call can cause for its whole group, or several calls by their sum. Nothing was applied.
+# STORAGEFULL is one too, but has a rule of its own in `_may_fare_better_alone`.
 _CONTENT_ERRORS: Final = frozenset({"ERR", "STREAMFULL", "TOOLARGE", "UPGRADEINCOMPLETE"})
 # A script that only reads runs again if the times to live that it has seen are older than this.
 _TTL_AGE_MS_MAX: Final = 100
@@ -622,6 +623,7 @@ def _may_fare_better_alone(group: Sequence[_Queued], error: Error) -> bool:
         return code_of(error) in _CONTENT_ERRORS
 
     # A full store refuses all clients of a busy counter alike. Asking the leader about each would take them seconds.
+    # Calls of EVAL or EVALSHA are not alike: one script may push, and another pop.
     names = {queued.call.arguments[0].upper() for queued in group}
     return len(names) > 1 or names.pop().startswith(b"EVAL")
 

@@ -86,7 +86,7 @@ async def test_every_command_waits_for_a_pending_write_of_its_key(server, redis,
         if server.store.pending and "not allowed" not in str(replies):
             overtaking[command.name] = replies
 
-    assert overtaking == {}
+    assert overtaking == {}, "if a reply is an error about the arguments, add a valid call to SAMPLES"
 
 
 @pytest.mark.parametrize("level", ["one", "quorum"])
