@@ -22,12 +22,13 @@ class QueueTimeout(CommandError):
 class Deadline:
     """The deadline of one command or transaction. `clock` returns the loop's time."""
 
-    __slots__ = ("_arrived_at", "_client_has_closed", "_clock", "at")
+    __slots__ = ("_arrived_at", "_client_has_closed", "_clock", "_renewed_at", "at")
 
     def __init__(self, clock: Callable[[], float], client_has_closed: Callable[[], bool]) -> None:
         self._clock = clock
         self._client_has_closed = client_has_closed
         self._arrived_at = clock()
+        self._renewed_at: float | None = None
         self.at: float | None = self._arrived_at + limits.REDIS_COMMAND_S_MAX
         """The loop time by which the command must begin; None once it has."""
 
@@ -48,5 +49,7 @@ class Deadline:
         self.at = None
 
     def renew(self) -> None:
-        """Start the time anew, for a command that has to queue a second time."""
-        self.at = self._clock() + limits.REDIS_COMMAND_S_MAX
+        """Start the time anew, for a command that has to queue again. Later renewals restore that same deadline."""
+        if self._renewed_at is None:
+            self._renewed_at = self._clock()
+        self.at = self._renewed_at + limits.REDIS_COMMAND_S_MAX

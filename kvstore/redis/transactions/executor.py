@@ -10,7 +10,7 @@
 
 So one round through the log is enough if no other node changes the key. Calls of this node's clients on one key wait
 for each other, and those that wait together are computed one on top of the other and written once
-(`commit_in_group`). If such a group meets a limit, its calls run one by one, so that none fails for another. Calls that
+(`commit_in_group`). If such a group meets a limit, it is split, so that no call fails for another. Calls that
 keep losing to those of other nodes claim their keys (`claims`).
 """
 
@@ -18,6 +18,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from types import CoroutineType
 from typing import Final, NamedTuple, Protocol, TypeVar
 
@@ -123,6 +124,14 @@ class CommandTraits(Protocol):
 
 class WatchLost(Exception):
     """A key that was watched has changed: nothing was applied."""
+
+
+class _LimitMet(TooMuchWork):
+    """The call at `position` of a group has met a limit, perhaps only because the calls before it share that."""
+
+    def __init__(self, position: int) -> None:
+        super().__init__()
+        self.position = position
 
 
 class _Attempts:
@@ -310,12 +319,17 @@ class Executor:
         error = None
         try:
             replies = await self.commit([queued.call for queued in group], level, watched={})
+        except _LimitMet as met:
+            before = group[: met.position]
+            call, *after = group[met.position :]
+            await self._commit_parts([before, [call], after], level, queue)
+            return
         except Exception as failure:
             error = _failed(failure)
             replies = [error] * len(group)
 
         if error is not None and _may_fare_better_alone(group, error):
-            await self._commit_one_by_one(group, level, queue)
+            await self._commit_parts([[queued] for queued in group], level, queue)
             return
 
         for position, queued in enumerate(group):
@@ -324,17 +338,17 @@ class Executor:
             else:
                 queued.answer(replies[position])
 
-    async def _commit_one_by_one(self, group: list[_Queued], level: Level, queue: deque[_Queued]) -> None:
-        """Give each call of a refused group its own commit."""
+    async def _commit_parts(self, parts: list[list[_Queued]], level: Level, queue: deque[_Queued]) -> None:
+        """Give each part of a refused group its own commit."""
         # A script that has run has no deadline any more. In an outage, each would wait for its own timeout in turn.
-        for queued in group:
+        for queued in chain.from_iterable(parts):
             if queued.call.context.deadline is not None:
                 queued.call.context.deadline.renew()
 
-        remaining = deque(group)
-        while single := _next_group(remaining, calls_max=1):
-            await self._commit_group(single, level, queue)
-            await asyncio.sleep(0)
+        for part in parts:
+            if group := _next_group(deque(part), calls_max=len(part)):
+                await self._commit_group(group, level, queue)
+                await asyncio.sleep(0)
 
     async def lock_and_commit(
         self, keys: Sequence[bytes], calls: Sequence[Call], level: Level, watched: Mapping[bytes, Watched]
@@ -532,13 +546,13 @@ class Executor:
                     aborted[position] = reply
                 except ScriptAborted as error:
                     if view.met_limit and is_group:
-                        raise TooMuchWork from None  # the script may have kept retrying the refused command
+                        raise _LimitMet(position) from None  # the script may have kept retrying the refused command
                     # The view may have some of the script's changes, so begin again without the script.
                     aborted[position] = error.reply
                     return await self._compute(attempts, known_ttls)
             if is_group:
                 if view.met_limit:
-                    raise TooMuchWork  # the calls then run one by one, each with the limits to itself
+                    raise _LimitMet(position)
                 view.step_types.append(set())
             replies.append(reply)
 
