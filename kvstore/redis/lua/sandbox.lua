@@ -147,6 +147,9 @@ return function(text, keys, arguments)
     local ok, value = xpcall(setfenv(script, environment(keys, arguments)), describe)
     setfenv(script, NO_GLOBALS) -- or the cached script would keep its arguments in memory
     if ok then return value end
-    if type(value) ~= "table" then return {err = "ERR " .. tostring(value)} end -- out of memory: no handler has run
+    if type(value) ~= "table" then -- out of memory: no handler has run
+        compiled, count = {}, 0 -- large scripts may have taken the room, and would fail the next call too
+        return {err = "ERR " .. tostring(value)}
+    end
     return {err = value[1] .. " script: " .. redis.sha1hex(text) .. ", on @user_script:" .. value[2] .. "."}
 end

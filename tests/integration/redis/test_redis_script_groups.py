@@ -22,6 +22,11 @@ COUNT = "return redis.call('INCR', 'count')"
 POP_AND_RECORD = "return redis.call('HSET', 'taken', redis.call('LPOP', 'k'), 1)"
 PUSH_LARGE = f"redis.call('RPUSH', 'k', string.rep('x', {LARGE_BYTES}))"
 OVERSIZED = f"for _ = 1, 5 do {PUSH_LARGE} end"
+READ_TOO_MUCH = "for _ = 1, 20 do local value = redis.call('GET', 'k') end"
+HANG_AFTER_READS = "while type(redis.pcall('GET', 'k')) == 'string' do end while true do end"
+FILL_50_MB = """local held, padding = {}, string.rep('x', 100000)
+    for i = 1, 500 do held[i] = ARGV[1] .. i .. padding end
+    return #held"""
 
 
 @pytest.fixture
@@ -93,11 +98,7 @@ async def test_scripts_do_not_share_the_bound_on_reads(server, redis):
 
 
 async def test_garbage_of_earlier_scripts_does_not_count_against_the_memory_limit(redis):
-    fills_50_mb = """local held, padding = {}, string.rep('x', 100000)
-        for i = 1, 500 do held[i] = ARGV[1] .. i .. padding end
-        return #held"""
-
-    assert [await redis("EVAL", fills_50_mb, 0, run) for run in range(6)] == [500] * 6
+    assert [await redis("EVAL", FILL_50_MB, 0, run) for run in range(6)] == [500] * 6
 
 
 @pytest.mark.parametrize(("garbage_mb", "is_collected"), [(4, False), (20, True)])
@@ -117,6 +118,28 @@ def test_garbage_is_collected_once_it_outweighs_what_is_in_use(garbage_mb, is_co
 async def test_arguments_of_earlier_scripts_do_not_count_against_the_memory_limit(redis):
     for number in range(80):  # 72 MB in all
         assert await redis("EVAL", f"return {number}", 0, str(number).rjust(LARGE_BYTES)) == number
+
+
+async def test_cached_scripts_are_dropped_when_memory_runs_out(redis):
+    for number in range(150):  # 15 MB of text, and as much again in compiled constants
+        assert await redis("EVAL", f"local padding = '{number}{'x' * 100_000}' return {number}", 0) == number
+
+    assert "not enough memory" in await redis("EVAL", FILL_50_MB, 0, "first")
+    assert await redis("EVAL", FILL_50_MB, 0, "second") == 500
+
+
+@pytest.mark.parametrize("hangs", [False, True], ids=["fails", "hangs after its error"])
+async def test_scripts_around_one_that_meets_a_limit_still_share_commits(server, redis, hangs):
+    await redis("SET", "k", "x" * LARGE_BYTES)
+    server.store.calls.clear()
+    reads_too_much = HANG_AFTER_READS if hangs else READ_TOO_MUCH
+
+    replies = await run_group(server, [*[COUNT] * 4, reads_too_much, *[COUNT] * 4])
+    refused = replies.pop(4)
+
+    assert refused.startswith("-ERR" if hangs else "-TOOLARGE")
+    assert replies == list(range(1, 9))
+    assert write_count(server) == 2
 
 
 async def test_only_the_oversized_script_is_refused(server, redis):
@@ -222,6 +245,19 @@ async def test_scripts_of_a_split_group_queue_for_a_bounded_time(server, redis, 
     assert await first.read() == 1
     assert "OVERLOADED" in await second.read()
     assert await redis("GET count") == "1"
+
+
+def test_repeated_splits_do_not_extend_a_deadline():
+    now_s = 0.0
+    deadline = Deadline(lambda: now_s, client_has_closed=lambda: False)
+
+    now_s = 1.0
+    deadline.renew()
+    deadline.begin()
+    now_s = 2.0
+    deadline.renew()
+
+    assert deadline.at == 1.0 + limits.REDIS_COMMAND_S_MAX
 
 
 async def test_consumers_of_a_full_store_still_share_a_commit(server, redis):
