@@ -150,3 +150,31 @@ def test_contents_are_checked_only_after_every_write_has_ended(monkeypatch):
     assert run_combination(combination(3, "12 cut"), seed=1).problems == []
     assert writes_at_check
     assert [write for write in writes_at_check if write.ended_s is None] == []
+
+
+@pytest.mark.parametrize("seed", long_after(1, [1, 2, 3]))
+def test_node_that_has_led_between_two_reads_may_still_be_ready(monkeypatch, seed):
+    get = SimNode.get
+    inject = _Trial._inject
+    kills = []
+
+    def impatient_get(node, **options):
+        return get(node, **options | {"timeout_s": 0.1})
+
+    def kill_only_after_handover(trial, fault, hung_until_s):
+        f2 = trial._node(2)
+        if fault.kind != "killed":
+            inject(trial, fault, hung_until_s)
+        elif f2.engine.leads and f2.machine.applied_term == f2.engine.term:
+            kills.append(fault)
+            inject(trial, fault, hung_until_s)
+        else:
+            trial._cluster.loop.call_later(0.001, trial._inject, fault, hung_until_s)
+
+    monkeypatch.setattr(SimNode, "get", impatient_get)
+    monkeypatch.setattr(_Trial, "_inject", kill_only_after_handover)
+
+    # The leader hands over to F2, which reaches both others. F2 commits, and loses its majority before the next read.
+    faults = combination(3, "01 cut, 0 behind, 1 killed")._replace(together=False)
+    assert run_combination(faults, seed).problems == []
+    assert kills

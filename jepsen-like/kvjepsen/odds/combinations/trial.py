@@ -2,8 +2,8 @@
 
 1. Each level is served, or not served, as `plan.predict` says. Pauses count from the last fault.
 2. Every request to a running node ends by its deadline, and no read at QUORUM misses an acknowledged write.
-3. Readiness is true: a ready node answers reads, and one that answers them promptly is ready. The exception is a node
-   whose disk crawls or hangs, which is not ready if a working majority can do without it.
+3. Readiness is true: a ready node answers reads or has just been elected, and one that answers them promptly is ready.
+   The exception is a node whose disk crawls or hangs, which is not ready if a working majority can do without it.
 4. After the faults have healed, every node is ready and serves level ALL, and has every acknowledged write and no
    refused one.
 """
@@ -100,6 +100,7 @@ class _Trial:
         self._newest_key = b""  # the key of the last write that a majority has acknowledged
         self._clients_began_s = 0.0
         self._not_ready_s = [0.0] * combination.n  # when each node last said that it is not ready
+        self._own_term_seen_s: dict[int, float] = {}  # by term: when its leader was first seen to have committed in it
         self.is_set_up = False
         self.result = Result(combination.id, pauses_s={}, problems=[])
 
@@ -263,6 +264,7 @@ class _Trial:
         previously_not_ready_s = self._not_ready_s[node]
         if unready_reason is not None:
             self._not_ready_s[node] = now_s
+        elected_s = self._note_own_term(node)
 
         # The node may have been able to serve until just before the next read was sent, hence one round more.
         since_s = now_s - ADMIT_S - _ROUND_S
@@ -273,13 +275,21 @@ class _Trial:
         answered = [read for read in reads if read.outcome == "acknowledged"]
         prompt = [read for read in answered if read.duration_s(now_s) <= _PROMPT_S]
         has_stayed_ready = self._not_ready_s[node] < since_s
-        if has_stayed_ready and not answered:
+        # A new leader that has committed was able to serve, even if it lost its majority before the next read.
+        if has_stayed_ready and not answered and elected_s < since_s:
             self.report(f"{node_label(node)} is ready, but answers no read")
 
         # A fault may have struck since the last read, so the node must have said the same before that read.
         stays_not_ready = unready_reason is not None and previously_not_ready_s >= reads[-1].began_s
         if stays_not_ready and prompt == reads and not self._has_overdue_disk(node):
             self.report(f"{node_label(node)} answers reads, but is not ready: {unready_reason}")
+
+    def _note_own_term(self, node: int) -> float:
+        """When `node` was first seen to have applied an entry of its own term; 0 if its last entry is another's."""
+        term = self._node(node).machine.applied_term
+        if self._cluster.invariants.leader_of(term) != self._names[node]:
+            return 0.0
+        return self._own_term_seen_s.setdefault(term, self._time.now)
 
     def _has_overdue_disk(self, node: int) -> bool:
         return self._combination.state_of(node) in (plan.CRAWLING, plan.HUNG)
