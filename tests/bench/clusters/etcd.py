@@ -52,6 +52,8 @@ class EtcdCluster(Servers):
                 cert, key = map(str, pki.node(f"e{number}"))
                 command += ["--cert-file", cert, "--key-file", key, "--peer-cert-file", cert, "--peer-key-file", key]
                 command += ["--peer-client-cert-auth", "--peer-trusted-ca-file", str(pki.ca)]
+                # By default, a follower forgets a token that it has not seen for five minutes, as between two rounds.
+                command += ["--auth-token-ttl", "86400"]
             commands.append([*hardware.command_prefixes[number], *command])
 
         super().__init__(commands, home / "log")
