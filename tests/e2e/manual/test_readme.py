@@ -26,8 +26,12 @@ def comparable(output: str) -> str:
 @pytest.mark.long
 def test_the_examples_of_kv_help_run_in_sequence(tmp_path: Path) -> None:
     commands = [example.command for example in EXAMPLES[""]]
-    *_, value, _ = run_commands([*commands, "kv cluster down --purge"], tmp_path)
-    assert value.strip() == "hello"
+
+    *_, put_and_get, _ = run_commands([*commands, "kv cluster down --purge"], tmp_path)
+
+    written, value = put_and_get.strip().splitlines()
+    assert written.startswith("revision 1, level quorum")
+    assert value == "hello"
 
 
 @pytest.mark.long
