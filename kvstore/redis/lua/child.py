@@ -118,8 +118,11 @@ class Sandbox:
 
     def _collect_garbage(self) -> None:
         """Free what a large script has left. At its memory limit, Lua 5.1 fails without collecting first."""
+        used_bytes = self._lua.get_memory_used()
+        self._live_bytes = min(self._live_bytes, used_bytes)  # the cached scripts may have been dropped
+
         # A collection walks all cached scripts, so it waits until it can free as much as they take.
-        if self._lua.get_memory_used() > 2 * self._live_bytes + _GARBAGE_BYTES_MAX:
+        if used_bytes > 2 * self._live_bytes + _GARBAGE_BYTES_MAX:
             self._lua.gccollect()
             self._live_bytes = self._lua.get_memory_used()
 

@@ -149,6 +149,7 @@ return function(text, keys, arguments)
     if ok then return value end
     if type(value) ~= "table" then -- out of memory: no handler has run
         compiled, count = {}, 0 -- large scripts may have taken the room, and would fail the next call too
+        collectgarbage()
         return {err = "ERR " .. tostring(value)}
     end
     return {err = value[1] .. " script: " .. redis.sha1hex(text) .. ", on @user_script:" .. value[2] .. "."}
