@@ -316,20 +316,21 @@ class Executor:
         """Commit independent calls and answer them. Those that have to run again return to `queue`."""
         clients = SharingClients(queued.client_has_left for queued in group)
         CLIENT_HAS_LEFT.set(clients.has_any_left)
-        error = None
+        parts = None
         try:
             replies = await self.commit([queued.call for queued in group], level, watched={})
         except _LimitMet as met:
-            before = group[: met.position]
             call, *after = group[met.position :]
-            await self._commit_parts([before, [call], after], level, queue)
-            return
+            parts = [group[: met.position], [call], after]
         except Exception as failure:
             error = _failed(failure)
             replies = [error] * len(group)
+            if _may_fare_better_alone(group, error):
+                parts = [[queued] for queued in group]
 
-        if error is not None and _may_fare_better_alone(group, error):
-            await self._commit_parts([[queued] for queued in group], level, queue)
+        # Outside the handlers, because a traceback keeps the discarded changes in memory.
+        if parts is not None:
+            await self._commit_parts(parts, level, queue)
             return
 
         for position, queued in enumerate(group):

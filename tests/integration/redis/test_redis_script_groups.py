@@ -1,6 +1,8 @@
 """Scripts of several clients on one key share a commit, but none fails because of another."""
 
 import asyncio
+import gc
+import weakref
 from unittest import mock
 
 import pytest
@@ -11,6 +13,7 @@ from kvstore.model import commands, steps
 from kvstore.model.settings import database_bytes_max
 from kvstore.redis.deadline import Deadline
 from kvstore.redis.lua.child import Sandbox
+from kvstore.redis.transactions.executor import Executor
 from kvstore.state.effects import work
 from tests.support.servers.redis_server import TextRedisFixture, send_as_group, send_commands_as_group
 from tests.support.steady import eventually
@@ -120,12 +123,13 @@ async def test_arguments_of_earlier_scripts_do_not_count_against_the_memory_limi
         assert await redis("EVAL", f"return {number}", 0, str(number).rjust(LARGE_BYTES)) == number
 
 
-async def test_cached_scripts_are_dropped_when_memory_runs_out(redis):
-    for number in range(150):  # 15 MB of text, and as much again in compiled constants
+@pytest.mark.parametrize("cached", [150, 250], ids=["below half of the memory", "above half"])
+async def test_cached_scripts_are_dropped_when_memory_runs_out(redis, cached):
+    for number in range(cached):  # each has 100 kB of text, and as much again in compiled constants
         assert await redis("EVAL", f"local padding = '{number}{'x' * 100_000}' return {number}", 0) == number
 
     assert "not enough memory" in await redis("EVAL", FILL_50_MB, 0, "first")
-    assert await redis("EVAL", FILL_50_MB, 0, "second") == 500
+    assert [await redis("EVAL", FILL_50_MB, 0, run) for run in range(3)] == [500] * 3
 
 
 @pytest.mark.parametrize("hangs", [False, True], ids=["fails", "hangs after its error"])
@@ -140,6 +144,26 @@ async def test_scripts_around_one_that_meets_a_limit_still_share_commits(server,
     assert refused.startswith("-ERR" if hangs else "-TOOLARGE")
     assert replies == list(range(1, 9))
     assert write_count(server) == 2
+
+
+async def test_repeated_splits_do_not_keep_the_discarded_changes(server, redis, monkeypatch):
+    await redis("SET", "k", "x" * LARGE_BYTES)
+    new_view = Executor.new_view
+    views = weakref.WeakSet()
+    live_view_counts = []
+
+    def counted_view(*arguments):
+        gc.collect()
+        view = new_view(*arguments)
+        views.add(view)
+        live_view_counts.append(len(views))
+        return view
+
+    monkeypatch.setattr(Executor, "new_view", counted_view)
+    replies = await run_group(server, [READ_TOO_MUCH] * 5)
+
+    assert [reply.split()[0] for reply in replies] == ["-TOOLARGE"] * 5
+    assert max(live_view_counts) <= 2  # a call that runs again still holds its first view
 
 
 async def test_only_the_oversized_script_is_refused(server, redis):
