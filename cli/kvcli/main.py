@@ -1,10 +1,12 @@
 """The entry point of `kv`: the one place where errors become messages and exit codes."""
 
 import importlib
+import json
 import os
 import sys
 import traceback
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import click
@@ -14,12 +16,12 @@ from kvcli.catalog import COMMANDS
 from kvcli.connection.client_pool import current_pool
 from kvcli.display.standard_streams import open_closed
 from kvcli.exit_codes import Exit, exit_code, explain, notes
-from kvcli.help.cluster_diagnosis import diagnosis_of
 from kvcli.help.examples import EXAMPLES
 from kvcli.help.pages import COMMON_OPTIONS_HINT, CONTEXT, Group, write_examples
 from kvcli.help.usage_errors import reworded, show_usage
-from kvcli.options import global_options, settings
+from kvcli.options import global_options, output_mode, settings
 from kvcli.process import stop_signals
+from kvcluster.advice import advice_of
 from kvstore import __version__
 from kvstore.errors import CannotConnect, KvError, LocalError
 
@@ -110,12 +112,21 @@ def run(arguments: Sequence[str], **context: Any) -> int:
 
 
 def _run(arguments: Sequence[str], context: Mapping[str, Any]) -> int:
+    root: click.Context | None = None
     try:
-        result = _dispatch(list(arguments), context)
+        # click's main() would turn a broken pipe into exit code 1, which means "key not found" here.
+        if instruction := os.environ.get(_COMPLETE):
+            from click.shell_completion import shell_complete
+
+            return shell_complete(cli, {}, "kv", _COMPLETE, instruction)
+
+        root = cli.make_context("kv", list(arguments), **context)
+        result = _dispatch(root)
     except click.exceptions.Exit as ended:
         return ended.exit_code
     except click.UsageError as usage_error:
         show_usage(reworded(usage_error, arguments), in_shell=current_pool() is not None)
+        _show_advice(usage_error, root)
         return Exit.USAGE
     except click.ClickException as failed:
         output.write_stderr(f"Error: {failed.format_message()}")
@@ -123,11 +134,11 @@ def _run(arguments: Sequence[str], context: Mapping[str, Any]) -> int:
     except (click.Abort, KeyboardInterrupt) as interrupt:
         text = "interrupted. A write in progress may have taken effect, or may still."
         output.message(" ".join([text, *notes(interrupt)]))
+        _show_advice(interrupt, root)
         return Exit.INTERRUPTED
     except (KvError, LocalError) as error:
         output.message(explain(error))
-        for line in diagnosis_of(error):
-            output.continued(line)
+        _show_advice(error, root)
         return exit_code(error)
     except BrokenPipeError:
         raise
@@ -141,14 +152,21 @@ def _run(arguments: Sequence[str], context: Mapping[str, Any]) -> int:
     return result if isinstance(result, int) else Exit.OK
 
 
-def _dispatch(arguments: list[str], extra: Mapping[str, Any]) -> Any:
-    # click's main() would turn a broken pipe into exit code 1, which means "key not found" here.
-    if instruction := os.environ.get(_COMPLETE):
-        from click.shell_completion import shell_complete
+def _show_advice(error: BaseException, root: click.Context | None) -> None:
+    """Print the advice below the message. In JSON mode, its commands follow as a document, also on standard error."""
+    advice = advice_of(error)
+    for line in advice:
+        output.continued(str(line))
 
-        return shell_complete(cli, {}, "kv", _COMPLETE, instruction)
+    commands = [command for line in advice for command in line.commands]
+    if commands and root is not None:
+        with root.scope(cleanup=False), suppress(click.UsageError):
+            if output_mode() is output.Mode.JSON:
+                output.write_stderr(json.dumps({"advice": commands}))
 
-    with cli.make_context("kv", arguments, **extra) as context:
+
+def _dispatch(context: click.Context) -> Any:
+    with context:
         try:
             return cli.invoke(context)
         except CannotConnect as error:

@@ -69,7 +69,9 @@ _JSON: Final = """## What programs may rely on
 - A key is `key` if it is UTF-8, else `key_base64`. A record always has `value_base64`, and also `value` if the value is
   UTF-8 text. Revisions, indices and ids are whole numbers. Units stand in
   the names: `_ms`, `_seconds`, `_s`, `_hz`, `_bytes`.
-- Messages on standard error, the modes simple and table, and help may change at any time.
+- If `kv` knows the shell commands that remove the cause of an error, then with `-o json` the last line of standard
+  error is `{"advice": [COMMAND, ...]}`.
+- Other messages on standard error, the modes simple and table, and help may change at any time.
 
 The table lists fields with their nested objects and arrays: `{a, b: {c}, d: [{e}]}`. NAME stands for any name.
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from kvcli import limits
 from kvcli.connection.credentials import Credentials
 from kvcli.display.progress import human_bytes
+from kvcluster.advice import advise
 from kvstore.errors import (
     ConnectionLost,
     DeadlineExceeded,
@@ -32,18 +33,11 @@ T = TypeVar("T")
 # For a running node that was removed or not yet added.
 NO_MEMBER: Final = "not a member of the cluster: stop it and drop it from --endpoints, or add it (kv member add)"
 
-_ATTRIBUTE: Final = "kv_situation"
-
-
-def diagnosis_of(error: BaseException) -> list[str]:
-    """The lines that were attached to `error`."""
-    lines: list[str] = getattr(error, _ATTRIBUTE, [])
-    return lines
-
 
 def attach_diagnosis(error: BaseException, lines: list[str]) -> None:
     """Attach these lines to `error`."""
-    setattr(error, _ATTRIBUTE, lines)
+    for line in lines:
+        advise(error, line)
 
 
 async def diagnose(error: KvError | LocalError, settings: "Settings", credentials: Credentials) -> None:

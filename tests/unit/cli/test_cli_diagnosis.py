@@ -7,7 +7,8 @@ import pytest
 from kvcli.commands.status import _fetch_status, _notes
 from kvcli.connection.credentials import Credentials
 from kvcli.connection.settings import Settings
-from kvcli.help.cluster_diagnosis import describe, diagnose, diagnosis_of
+from kvcli.help.cluster_diagnosis import describe, diagnose
+from kvcluster.advice import advice_of
 from kvstore import errors
 from kvstore.http.answer import cluster_body
 from kvstore.model.results import ClusterView, MemberView
@@ -100,7 +101,7 @@ def test_no_diagnosis_when_all_nodes_are_up() -> None:
 )
 async def test_unrelated_errors_trigger_no_diagnosis(error: errors.KvError | errors.LocalError) -> None:
     await diagnose(error, Settings(("http://127.0.0.1:1",), chosen_output=None, timeout_s=1.0), Credentials())
-    assert diagnosis_of(error) == []
+    assert list(map(str, advice_of(error))) == []
 
 
 async def test_recovered_majority_suggests_a_retry(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -113,14 +114,14 @@ async def test_recovered_majority_suggests_a_retry(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr("kvcli.help.cluster_diagnosis.cluster_views", fake_query)
     error = errors.NoQuorum("1 of 3 voters is reachable")
     await diagnose(error, Settings(("http://127.0.0.1:1",), chosen_output=None, timeout_s=1.0), Credentials())
-    assert diagnosis_of(error) == ["all nodes are up now, and n1 is the leader: try again"]
+    assert list(map(str, advice_of(error))) == ["all nodes are up now, and n1 is the leader: try again"]
 
 
 async def test_failed_status_query_adds_no_diagnosis(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvcli.limits.SITUATION_ASK_S_MAX", 0.05)
     error = errors.NoQuorum("1 of 3 voters is reachable")
     await diagnose(error, Settings(("http://127.0.0.1:1",), chosen_output=None, timeout_s=1.0), Credentials())
-    assert diagnosis_of(error) == []
+    assert list(map(str, advice_of(error))) == []
 
 
 async def test_status_ignores_the_stale_view_of_a_removed_member(

@@ -16,9 +16,9 @@ from kvcli import main
 from kvcli.commands.doctor import gather
 from kvcli.connection.settings import Settings
 from kvcli.exit_codes import Exit
-from kvcli.help.cluster_diagnosis import diagnosis_of
 from kvcli.help.connection_help import advice, advise, remedy_for
 from kvcluster import processes
+from kvcluster.advice import advice_of
 from kvcluster.topology import FILE_NAME, Topology, free_ports
 from kvstore import errors
 from kvstore.client._http.reasons import distrust_reason
@@ -156,8 +156,8 @@ def test_advice_accompanies_only_connection_failures() -> None:
     refused = errors.NotFound("x")
     for error in (unreachable, refused):
         advise(error, DEFAULT_ENDPOINTS)
-    assert diagnosis_of(unreachable) == advice(DEFAULT_ENDPOINTS)
-    assert diagnosis_of(refused) == []
+    assert list(map(str, advice_of(unreachable))) == advice(DEFAULT_ENDPOINTS)
+    assert list(map(str, advice_of(refused))) == []
 
 
 async def test_doctor_gives_advice_for_each_unreachable_endpoint(workdir: Path) -> None:
@@ -181,7 +181,7 @@ def test_responding_node_is_not_advised_to_start() -> None:
     distrust = errors.CannotConnect(distrust_reason(ssl_error))
     assert remedy_for(distrust, url) == remedy_for(errors.BadRequest("this port requires TLS"), url) == ""
     advise(distrust, [url])
-    assert diagnosis_of(distrust) == []
+    assert list(map(str, advice_of(distrust))) == []
 
 
 @pytest.mark.parametrize("line", ["get a", "bench put --clients 1", "bench watch --watches 1", "status"])

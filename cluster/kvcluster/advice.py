@@ -1,0 +1,45 @@
+"""Advice that is attached to an error: lines for the user, with their commands as data.
+
+If an error's advice has commands, running all of them in order removes the cause of the error. A command that is only
+an alternative, or only shows more (`kv doctor`), belongs in the text.
+"""
+
+import shlex
+from pathlib import Path
+from typing import Final, NamedTuple, TypeVar
+
+E = TypeVar("E", bound=BaseException)
+
+_ATTRIBUTE: Final = "kv_advice"
+
+
+class Advice(NamedTuple):
+    """One line below an error message. `commands` are lines for a POSIX shell."""
+
+    text: str
+    commands: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        return f"{self.text}: {'; then: '.join(self.commands)}" if self.commands else self.text
+
+
+def advise(error: E, text: str, *commands: str) -> E:
+    """Add a line of advice to `error`, and return the error."""
+    setattr(error, _ATTRIBUTE, [*advice_of(error), Advice(text, commands)])
+    return error
+
+
+def advice_of(error: BaseException) -> list[Advice]:
+    """The advice that was added to `error`."""
+    lines: list[Advice] = getattr(error, _ATTRIBUTE, [])
+    return lines
+
+
+def cluster_command(directory: Path, *words: str) -> str:
+    """The shell line `kv cluster WORDS --dir DIRECTORY`."""
+    return shlex.join(["kv", "cluster", *words, "--dir", str(directory)])
+
+
+def connect_command(directory: Path) -> str:
+    """The shell line that connects a shell to the cluster in `directory`."""
+    return f'eval "$({cluster_command(directory, "env")})"'
