@@ -13,7 +13,7 @@ import pytest
 from kvjepsen.odds.combinations import plan
 from kvstore.errors import DeadlineExceeded, KvError, MembershipRefused, Unavailable
 from kvstore.model import commands
-from kvstore.testing.cluster import PORT
+from kvstore.testing.cluster import PORT, SimCluster
 from tests.support.store.sick_nodes import SPARE, Site, use_fast_hash
 from tests.support.store.sim_levels import QUORUM, run_until
 
@@ -215,6 +215,26 @@ def test_removing_a_sick_voter_restores_writes_if_half_of_the_disks_have_failed(
 
         site.run(site.client(leader).remove_member(sick[0], force=True))
         assert_serves(site, sick[-1])
+
+
+def cluster_that_prefers_n1_and_n2(*arguments, **options):
+    cluster = SimCluster(*arguments, **options)
+    cluster.priorities = {"n1": 100, "n2": 100}
+    return cluster
+
+
+@pytest.mark.parametrize("action", ["remove", "transfer"])
+@pytest.mark.parametrize("fault", [plan.HUNG, plan.FULL])
+def test_leader_does_not_hand_over_to_a_preferred_voter_that_has_failed_its_check(fault, action):
+    with closing(Site(4, cluster_that_prefers_n1_and_n2)) as site:
+        site.run(transfer(site, "n1", "n1"))
+        site.inject(fault, "n2")
+        term = site.leader.engine.term
+
+        site.run(ACTIONS[action].send(site, "n1", "n1" if action == "remove" else None))
+
+        assert site.cluster.leader() in ("n3", "n4")
+        assert site.leader.engine.term == term + 1
 
 
 def test_deposed_leader_does_not_judge_by_its_outdated_members():
