@@ -14,7 +14,7 @@ from kvstore.node.gossip.subscriber_reports import (
 )
 from kvstore.node.local.subscriber_counts import THIS_PROCESS
 from tests.support.long_cases import long_after
-from tests.support.store.sim_levels import NODES, heal, isolate
+from tests.support.store.sim_levels import NODES, heal, isolate, run_until
 from tests.support.store.sim_workers import cluster_with_workers
 
 PROCESSES = [(name, in_worker) for name in NODES for in_worker in (False, True)]
@@ -94,6 +94,46 @@ def test_restarted_member_has_no_subscribers_and_learns_those_of_the_others(clus
     cluster.start("n3")
     cluster.run_for(3.0)
     assert counted(cluster, "n3") == 1_000
+
+
+def restart(cluster, name):
+    """Restart `name` while no report is in flight. One that failed would make its sender start over."""
+    cluster.run_for(0.02)
+    cluster.kill(name)
+    cluster.start(name)
+    run_until(cluster, lambda: cluster.node(name) is not None)
+
+
+@pytest.mark.parametrize("dial_delay_s", [0.0, 0.1])
+def test_first_refresh_of_a_restarted_member_counts_the_subscribers_of_the_others(cluster, dial_delay_s):
+    subscribe(cluster, "n1", in_worker=False, count=1, channels=[b"%d" % number for number in range(1_000)])
+    assert counted(cluster, "n3", refresh=True) == 1_000
+
+    # With a delay, the call of n3 arrives before n1 has connected to it.
+    restart(cluster, "n3")
+    cluster.network.block_dialing("n1", "n3")
+    cluster.network.hosts["n1"].call_later(dial_delay_s, cluster.network.heal_dialing, "n1", "n3")
+
+    assert counted(cluster, "n3", in_worker=False, refresh=True) == 1_000
+
+
+def test_restarted_member_does_not_wait_for_a_member_that_has_stopped(cluster):
+    cluster.kill("n2")
+    restart(cluster, "n3")
+
+    started_s = cluster.time.now
+    assert counted(cluster, "n3", in_worker=False, refresh=True) == 0
+    assert cluster.time.now - started_s < SUBSCRIBERS_REFRESH_S_MAX
+
+
+def test_restarted_member_gets_the_subscribers_of_the_others_when_they_connect(cluster):
+    subscribe(cluster, "n1", in_worker=False, count=1)
+    assert counted(cluster, "n3", refresh=True) == 1
+
+    restart(cluster, "n3")
+    cluster.run_for(SUBSCRIBERS_REPORT_S / 4)
+
+    assert counted(cluster, "n3", in_worker=False) == 1
 
 
 def test_subscribers_end_with_their_worker(cluster):
