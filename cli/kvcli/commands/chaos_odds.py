@@ -81,7 +81,7 @@ def _chances(context: click.Context, parameter: click.Parameter, text: str) -> l
 @click.option("--jobs", type=click.IntRange(1, 64), default=2, show_default=True, help="Concurrent clusters.")
 @click.option(
     "--budget", type=Seconds(1), default=_BUDGET_S, show_default=True, metavar="SECONDS",
-    help="Time limit. The default applies only with --trials or --combinations.",
+    help="Time limit. The default applies only to random trials and --combinations.",
 )  # fmt: skip
 @click.option(
     "--failovers",
@@ -151,18 +151,17 @@ def odds(
     every_subset = exhaustive or not (trials or over_time)
     _check_trial_options(nodes, simulate, every_subset, failovers)
 
-    if not trials and not is_given("--budget"):
-        budget = math.inf  # a sum over subsets needs all of them, and each trial has its own time limits
     planned = plan_trials(layouts, ps, trials, seed, every=every_subset)
     with lock_folder(out):
         results = Results(out, seed=seed, fault=fault, simulated=simulate, mutant=mutant)
         started_at = time.monotonic()
         earlier_observations = len(results.observations)
         with results.noting_setup_failure():
-            if simulate:
-                _simulate(planned, results, jobs, budget)
-            else:
-                asyncio.run(_run_real(planned, results, jobs, budget, failovers, failover_nodes=max(nodes)))
+            for stage, budget_s in _stages(planned, budget):
+                deadline = time.monotonic() + budget_s
+                _run_trials(stage, results, jobs, budget_s)
+            if failovers:
+                _time_failovers(results, max(nodes), failovers, deadline - time.monotonic())
             if over_time:
                 _run_over_time(results, [FailureModel(n, mttf, mttr, over_time, seed) for n in nodes])
 
@@ -310,30 +309,42 @@ def _print_summary(lines: Iterable[str], out: Path | None) -> None:
         output.message(line)
 
 
-def _simulate(planned: "list[Trial]", results: "Results", jobs: int, budget_s: float) -> None:
-    from kvjepsen.odds.scheduler import remaining_trials
-    from kvjepsen.odds.simulated import run_simulated_trials
+def _stages(planned: "list[Trial]", budget_s: float) -> "list[tuple[list[Trial], float]]":
+    """The trials to run one after the other, each group with its time limit."""
+    if is_given("--budget"):
+        return [(planned, budget_s)]
 
-    with Progress("simulated", len(remaining_trials(planned, results)), unit="trials") as progress:
-        run_simulated_trials(planned, results, jobs=jobs, budget_s=budget_s, each=progress.advance)
+    # The default limits only the random trials. The verdict needs all others, and each has its own time limits.
+    chosen = [trial for trial in planned if trial.p is None]
+    drawn = [trial for trial in planned if trial.p is not None]
+    return [(chosen, math.inf), (drawn, budget_s)] if drawn else [(chosen, math.inf)]
 
 
-async def _run_real(
-    planned: "list[Trial]", results: "Results", jobs: int, budget_s: float, failovers: int, failover_nodes: int
-) -> None:
-    """Run the trials on real clusters, then time `failovers` failovers in what is left of the budget."""
-    from kvjepsen.odds.clusters import measure_failover, real_cluster_factory
+def _run_trials(planned: "list[Trial]", results: "Results", jobs: int, budget_s: float) -> None:
     from kvjepsen.odds.scheduler import remaining_trials, run_trials
 
-    deadline = time.monotonic() + budget_s
+    verb = "simulated" if results.simulated else "ran"
+    with Progress(verb, len(remaining_trials(planned, results)), unit="trials") as progress:
+        if results.simulated:
+            from kvjepsen.odds.simulated import run_simulated_trials
+
+            run_simulated_trials(planned, results, jobs=jobs, budget_s=budget_s, each=progress.advance)
+        else:
+            from kvjepsen.odds.clusters import real_cluster_factory
+
+            open_cluster = real_cluster_factory(results.fault, output.message, results.mutant)
+            asyncio.run(
+                run_trials(
+                    planned, results, open_cluster, jobs=jobs, budget_s=budget_s, each=lambda _: progress.advance()
+                )
+            )
+
+
+def _time_failovers(results: "Results", n: int, rounds: int, budget_s: float) -> None:
+    from kvjepsen.odds.clusters import measure_failover, real_cluster_factory
+
     open_cluster = real_cluster_factory(results.fault, output.message, results.mutant)
-    with Progress("ran", len(remaining_trials(planned, results)), unit="trials") as progress:
-        await run_trials(
-            planned, results, open_cluster, jobs=jobs, budget_s=budget_s, each=lambda _observation: progress.advance()
-        )
-    await measure_failover(
-        results, open_cluster, failover_nodes, failovers, deadline - time.monotonic(), output.message
-    )
+    asyncio.run(measure_failover(results, open_cluster, n, rounds, budget_s, output.message))
 
 
 def _run_over_time(results: "Results", planned: "list[FailureModel]") -> None:

@@ -1,13 +1,12 @@
 """Estimates availability from the trials, and compares it with both formulas. Does no I/O.
 
-A cell is one layout, failure probability p and level. It counts plain puts, and has one of two kinds of evidence:
+A cell is one layout, failure probability p and level. It counts plain puts, and has up to two figures:
 
-- Random trials give the share that was served, with a Clopper-Pearson interval. The intervals are widened so that all
-  hold together with FAMILY_CONFIDENCE, and each must contain the exact figure.
-- Exhaustive trials, one for each subset of nodes, are weighted by the probability of their subset. The weights are
-  computed here, independently of the formulas that they test. The sum must equal the exact figure.
-
-A cell is `incomplete` while trials of it are missing, and `inconclusive` if it has too few random trials.
+- `weighted` is the result of the trials, weighted by the probability of their failures. The weights are computed here,
+  independently of the formulas that they test. It is no sample, so it must equal the exact figure.
+- If there are random trials, `observed` is the share of them that was served, with Clopper-Pearson intervals. Once each
+  trial has ended as predicted, that share depends only on the random numbers. So it has no part in the verdict.
+  Without random trials, `observed` is `weighted`.
 """
 
 import math
@@ -15,7 +14,7 @@ from collections.abc import Sequence
 from itertools import product
 from typing import Any, Final
 
-from kvjepsen.odds.plan import LEVELS, Layout, Trial, exhaustive_trials
+from kvjepsen.odds.plan import LEVELS, Layout, Trial, boundary_trials, exhaustive_trials
 from kvjepsen.odds.results import Observation
 from kvstore.availability import (
     PostStratified,
@@ -27,8 +26,7 @@ from kvstore.availability import (
 from kvstore.availability.nodes import odds_row
 from kvstore.availability.zones import layout_row
 
-FAMILY_CONFIDENCE: Final = 0.99
-CONCLUSIVE_INTERVAL_WIDTH_MAX: Final = 0.5
+FAMILY_CONFIDENCE: Final = 0.99  # with which the intervals `ci_family` of all cells hold together
 _TOLERANCE: Final = 1e-12
 
 
@@ -60,9 +58,12 @@ def _evaluate_cell(
 
     in_cell = [observation for observation in observations if belongs(observation.trial)]
     drawn = [observation for observation in in_cell if observation.trial.p is not None]
-    exhaustive = [observation for observation in in_cell if observation.trial.p is None]
-    has_all_subsets = {observation.trial for observation in exhaustive} == set(exhaustive_trials(layout.n))
-    evidence = drawn or exhaustive
+    chosen = [observation for observation in in_cell if observation.trial.p is None]
+    chosen_trials = {observation.trial for observation in chosen}
+    has_all_subsets = chosen_trials == set(exhaustive_trials(layout.n))
+    if not has_all_subsets and chosen_trials == set(boundary_trials(layout.n)):
+        chosen = []  # a random run added them, so they are not the start of a run over all subsets
+    evidence = drawn or chosen
 
     predicted = formulas(layout, p)
     cell: dict[str, Any] = {
@@ -77,17 +78,18 @@ def _evaluate_cell(
         "trials": len(evidence),
         "successes": sum(observation.served(level) for observation in evidence),
         "unknown": sum(observation.outcomes[level] == "unknown" for observation in evidence),
-        **dict.fromkeys(("observed", "ci95", "ci_family", "p_value_documented", "p_value_exact")),
+        **dict.fromkeys(("observed", "weighted", "ci95", "ci_family", "p_value_documented", "p_value_exact")),
         "mismatches": sum(observation.mismatch(level) for observation in in_cell),
     }
 
     if drawn:
-        cell |= _sample_statistics(cell, confidence)
+        same_size = [observation for observation in observations if observation.trial.n == layout.n]
+        cell |= {**_sample_statistics(cell, confidence), "weighted": _weighted_by_failures(same_size, layout, p, level)}
     elif has_all_subsets:
         # A sum over only some subsets would estimate nothing: they are tried in order, those with few failures first.
-        weighted = weighted_estimate(exhaustive, layout, p, level)
-        cell |= {"observed": weighted.estimate, "ci95": list(weighted.interval)}
-    cell["verdict"] = _verdict(cell, has_all_subsets=has_all_subsets, has_unreached=any(map(belongs, unreached)))
+        weighted = weighted_estimate(chosen, layout, p, level)
+        cell |= {"observed": weighted.estimate, "weighted": weighted.estimate, "ci95": list(weighted.interval)}
+    cell["verdict"] = _verdict(cell, has_unreached=any(map(belongs, unreached)))
     return cell
 
 
@@ -104,20 +106,43 @@ def _sample_statistics(cell: dict[str, Any], confidence: float) -> dict[str, Any
     }
 
 
-def _verdict(cell: dict[str, Any], *, has_all_subsets: bool, has_unreached: bool) -> str:
-    if cell["mismatches"]:
-        return "refuted"
-    if cell["observed"] is None:
-        return "incomplete" if cell["trials"] or has_unreached else "untested"
-
-    low, high = cell["ci_family"] or (cell["observed"], cell["observed"])
-    if not low - _TOLERANCE <= cell["exact"] <= high + _TOLERANCE:
+def _verdict(cell: dict[str, Any], *, has_unreached: bool) -> str:
+    if cell["mismatches"] or differs(cell, "exact"):
         return "refuted"
     if has_unreached:
         return "incomplete"
-    if has_all_subsets or cell["ci95"][1] - cell["ci95"][0] <= CONCLUSIVE_INTERVAL_WIDTH_MAX:
+    if cell["weighted"] is not None:
         return "confirmed"
-    return "inconclusive"
+    if cell["from"] == "drawn":
+        return "inconclusive"  # drawn by version 0.19 or earlier, which added no boundary trials
+    return "incomplete" if cell["trials"] else "untested"
+
+
+def differs(cell: dict[str, Any], formula: str) -> bool:
+    """Whether the weighted trials of `cell` contradict the figure of `formula` ("exact" or "documented")."""
+    return None not in (cell["weighted"], cell[formula]) and abs(cell["weighted"] - cell[formula]) > _TOLERANCE
+
+
+def _weighted_by_failures(observations: Sequence[Observation], layout: Layout, p: float, level: str) -> float | None:
+    """Estimate availability from any trials, grouped by their number of failed nodes. None if they leave it open."""
+    groups: dict[int, list[bool]] = {}
+    for observation in observations:
+        groups.setdefault(len(observation.trial.failed), []).append(observation.served(level))
+
+    # An untried number counts as served if a larger one was served, and as not served if a smaller one was not.
+    shares = []
+    for failed in range(layout.n + 1):
+        if failed in groups:
+            shares.append(sum(groups[failed]) / len(groups[failed]))
+        elif any(all(served) for tried, served in groups.items() if tried > failed):
+            shares.append(1.0)
+        elif any(not any(served) for tried, served in groups.items() if tried < failed):
+            shares.append(0.0)
+        else:
+            return None
+
+    failures_by_zone = product(*(range(size + 1) for size in layout.sizes))
+    return math.fsum(shares[sum(failures)] * _probability(failures, layout, p) for failures in failures_by_zone)
 
 
 def weighted_estimate(exhaustive: Sequence[Observation], layout: Layout, p: float, level: str) -> PostStratified:

@@ -115,9 +115,8 @@ def _availability_section(cells: Sequence[dict[str, Any]]) -> Iterator[Html]:
         )
     if "drawn" in sources:
         yield markup.paragraph(
-            "Filled points are the share of random trials that were served, with 95 % intervals. The exact figure may "
-            "miss one such interval in twenty. It must lie in the wider one that is corrected for the number of "
-            "points (ci_family in odds.json)."
+            "Filled points are the share of random trials that were served, with 95% intervals. By chance, the exact "
+            "figure misses one such interval in twenty, which refutes nothing. It must equal the weighted trials."
         )
 
     yield tag("div", *_panels(cells), class_="panels")

@@ -92,16 +92,26 @@ class Trial(NamedTuple):
         """Whether some nodes fail, but a majority stays alive."""
         return bool(self.failed) and self.has_quorum
 
+    @property
+    def at_boundary(self) -> bool:
+        """Whether some level has just enough live nodes, or one too few."""
+        alive = self.n - len(self.failed)
+        return any(nodes_needed(level, self.n) - alive in (0, 1) for level in LEVELS)
+
 
 def node_names(n: int) -> tuple[str, ...]:
     """Return the node names of an n-node cluster."""
     return tuple(f"n{number}" for number in range(1, n + 1))
 
 
+def nodes_needed(level: str, n: int) -> int:
+    """How many of n nodes must be alive for `level` to be served."""
+    return {"one": 1, "quorum": majority(n), "all": n}[level]
+
+
 def is_available(level: str, n: int, failures: int) -> bool:
     """Whether a client that tries every node is served at `level` while `failures` of n nodes are down."""
-    needed = {"one": 1, "quorum": majority(n), "all": n}[level]
-    return n - failures >= needed
+    return n - failures >= nodes_needed(level, n)
 
 
 def is_available_as_documented(n: int, failures: int) -> bool:
@@ -124,6 +134,15 @@ def exhaustive_trials(n: int) -> list[Trial]:
     return trials
 
 
+def boundary_trials(n: int) -> list[Trial]:
+    """Return trials on both sides of each level's boundary, with and without the leader among the failed nodes.
+
+    They are among the `exhaustive_trials`, and there are at most ten.
+    """
+    names = node_names(n)
+    return [trial for trial in exhaustive_trials(n) if trial.at_boundary and trial.failed == names[: len(trial.failed)]]
+
+
 def random_trial(layout: Layout, p: float, number: int, seed: int) -> Trial:
     """Return a random trial: each node fails with probability p, and each zone as a whole with its own probability.
 
@@ -142,12 +161,16 @@ def random_trial(layout: Layout, p: float, number: int, seed: int) -> Trial:
 def plan_trials(layouts: Sequence[Layout], ps: Sequence[float], trials: int, seed: int, *, every: bool) -> list[Trial]:
     """Return the trials to run: `trials` random ones for each failure probability and layout.
 
-    If `every` is true, trials for all subsets of nodes come first.
+    If `every` is true, trials for all subsets of nodes come first. Otherwise the boundary trials do, because a small
+    sample or a small probability may never fail enough nodes to test a level.
     """
     plan = []
-    if every:
-        for n in sorted({layout.n for layout in layouts}):
+    for n in sorted({layout.n for layout in layouts}):
+        if every:
             plan += exhaustive_trials(n)
+        elif trials:
+            plan += boundary_trials(n)
+
     # Interleave the probabilities and layouts, so that a run that ends early has sampled them all equally.
     for number in range(trials):
         plan += [random_trial(layout, p, number, seed) for p in ps for layout in layouts]

@@ -5,7 +5,7 @@ kind of request. So does a lost write, a cluster that does not recover, or a fig
 that could not be set up refutes nothing, and leaves the run incomplete.
 
 The documented formula counts a tie (exactly half of the nodes failed) as available. Trials that contradict it are
-counted, and for random trials its p-value is reported.
+counted.
 
 A trial is either random, with a failure probability `p`, or one of the exhaustive trials of all subsets; then its `p`
 is None.
@@ -25,7 +25,6 @@ from kvjepsen.odds.plan import LEVELS, Layout, NodeFailure, Trial, exhaustive_tr
 from kvjepsen.odds.results import Observation
 from kvstore.util.plurals import plural
 
-P_VALUE_MAX: Final = 0.001
 _PACKAGES: Final = ("kvstore", "pysyncobj", "aiohttp")
 
 Verdict = Literal["confirmed", "refuted", "incomplete"]
@@ -93,7 +92,7 @@ def evaluate(
         *mismatches,
         *violations,
         *_gap_notes(observations, cells, over_time),
-        *_tie_notes(counts, cells),
+        *_tie_notes(counts),
     ]
     return Evaluation(
         verdict=verdict,
@@ -104,7 +103,7 @@ def evaluate(
         kinds=kinds,
         counts=counts,
         zone_counts=count_by_zone(observations, layouts),
-        setup_failures=list(setup_failures),
+        setup_failures=list(dict.fromkeys(setup_failures)),
         in_flight=asdict(total(in_flight)) if in_flight else None,
     )
 
@@ -196,8 +195,8 @@ def _gap_notes(
     for n in sorted(partly_tried_sizes):
         tried = sum(observation.trial.n == n and observation.trial.p is None for observation in observations)
         yield f"n={n}: only {tried} of the {len(exhaustive_trials(n))} trials of all subsets have run"
-    if inconclusive := sum(cell["verdict"] == "inconclusive" for cell in cells):
-        yield f"{plural(inconclusive, 'row has', 'rows have')} too few trials to confirm a figure; raise --trials"
+    for n in sorted({cell["n"] for cell in cells if cell["verdict"] == "inconclusive"}):
+        yield f"the trials of {plural(n, 'node')} have not tested every level's limit; run it again with --nodes {n}"
     if earlier := sum(not observation.kinds for observation in observations):
         yield f"{plural(earlier, 'trial')} of an earlier version sent only plain puts; a new --out sends every kind"
 
@@ -208,7 +207,7 @@ def _gap_notes(
             yield f"over time, n={run['n']}: no node failed; raise --over-time, or lower --mttf"
 
 
-def _tie_notes(counts: Sequence[dict[str, Any]], cells: Sequence[dict[str, Any]]) -> Iterator[str]:
+def _tie_notes(counts: Sequence[dict[str, Any]]) -> Iterator[str]:
     """Yield notes on where the trials contradict the documented formula."""
     for row in counts:
         n = row["n"]
@@ -219,15 +218,6 @@ def _tie_notes(counts: Sequence[dict[str, Any]], cells: Sequence[dict[str, Any]]
             yield (
                 f"n={n}: the documented formula counts {failed} failed of {n} as available; "
                 f"QUORUM was not served in {trials - row['served']['quorum']} of {trials} such trials"
-            )
-
-    for cell in cells:
-        p_value = cell["p_value_documented"]
-        if p_value is not None and p_value < P_VALUE_MAX:
-            yield (
-                f"n={Layout.from_json(cell).name} p={cell['p']:g}: observed {cell['observed']:.4f}, "
-                f"documented {cell['documented']:.4f} is rejected (p-value {p_value:.1g}), "
-                f"exact {cell['exact']:.4f} has p-value {cell['p_value_exact']:.2g}"
             )
 
 

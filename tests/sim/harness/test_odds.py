@@ -80,7 +80,7 @@ def test_command_resumes_and_reports_how_to_reproduce_the_run(tmp_path: Path) ->
 
     report = odds("--trials", "3", "--p", "0.1,0.5", "--budget", "9", "--over-time", "60", "--mttf", "5", "--mttr", "5")
     assert (tmp_path / "trials.jsonl").read_text().startswith(kept)
-    assert report["trials"] == 12
+    assert report["trials"] == 12 + 6  # with the boundary trials
     assert [(each["n"], each["seconds"], each["wrong"]) for each in report["over_time"]] == [(1, 60, []), (2, 60, [])]
     assert report["command"] == (
         "kv chaos odds --nodes 1,2 --p 0.1,0.5 --trials 3 --jobs 1 --over-time 60 --mttf 5 --mttr 5 --simulate "
@@ -122,6 +122,16 @@ def test_subsets_have_no_time_limit_unless_one_is_given(options, code, monkeypat
     hours = itertools.count(step=3_600)
     monkeypatch.setattr("kvjepsen.odds.simulated.time", SimpleNamespace(monotonic=lambda: next(hours)))
     assert run_command(f"--nodes 1 --p 1% --jobs 1 {options}")[0] == code
+
+
+def test_default_time_limit_leaves_out_no_boundary_trial(monkeypatch):
+    hours = itertools.count(step=3_600)
+    monkeypatch.setattr("kvjepsen.odds.simulated.time", SimpleNamespace(monotonic=lambda: next(hours)))
+
+    code, report = run_command("--nodes 2 --p 1% --trials 1 --jobs 1")
+
+    assert (code, report["documented_refuted"]) == (0, [2])
+    assert [row["failed"] for row in report["counts"]] == [0, 1, 2]
 
 
 def test_simulated_trial_is_deterministic() -> None:
