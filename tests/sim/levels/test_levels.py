@@ -26,6 +26,7 @@ from tests.support.store.sim_levels import (
     others,
     read,
     receipt,
+    run_until,
     running,
     start_write,
     states,
@@ -58,6 +59,21 @@ def test_level_quorum_is_served_by_two_of_three_nodes_but_not_by_one(cluster) ->
     cluster.start(far)
     cluster.run_for(2.0)
     assert value(cluster, far, b"k", QUORUM) == b"two alive"
+
+
+def test_write_that_the_next_leader_commits_reports_a_majority(cluster) -> None:
+    leader, near, far = leader_and_followers(cluster)
+    for follower in (near, far):
+        cluster.network.block(follower, leader)
+    writing = start_write(cluster, leader, b"k", b"v", timeout_s=10.0)
+    cluster.run_for(0.05)  # the followers store it, but the leader does not learn that
+
+    isolate(cluster, leader)
+    run_until(cluster, lambda: cluster.leader() in (near, far))
+    heal(cluster)
+
+    written = cluster.run(writing)
+    assert (written.outcome, written.required, written.acked) == ("committed", 2, 2)
 
 
 # -- ONE against the rest
