@@ -38,12 +38,14 @@ UNMET: Final = "precondition_failed"
 ABSENT: Final = "key_not_found"
 GONE: Final = "lease_gone"
 
+PENDING: Final = "pending"  # the error of the `info` with which a write at ONE is acknowledged
+
 
 class Line(msgspec.Struct):
     """One line of a history file (docs/reference/history-format.md).
 
     `i` is the line's index, and `f` its operation, such as "read". In an `invoke` line, `revision` is the revision that
-    the request is conditional on.
+    the request is conditional on. `required` and `acked` are those of the response to a write, if it has them.
     """
 
     i: int
@@ -61,6 +63,8 @@ class Line(msgspec.Struct):
     level: str | None = None
     error: str | None = None
     max_staleness_ms: int | None = None
+    required: int | None = None
+    acked: int | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -91,6 +95,8 @@ class Operation:
     answered_ns: int | None = None
     ended: int = NEVER
     ended_ns: int | None = None
+    required: int | None = None
+    acked: int | None = None
 
     @property
     def session(self) -> int | str:
@@ -242,6 +248,8 @@ class Pairing:
         if not was_answered:
             operation.answered = line.i
             operation.answered_ns = t_ns
+            operation.required = line.required
+            operation.acked = line.acked
         operation.outcome = outcome
         operation.shown = line.value
         operation.error = line.error
@@ -328,8 +336,9 @@ def encode(line: Line) -> bytes:
             fields |= _key_field(key_of(line))
         else:
             fields[name] = getattr(line, name)
-    if line.max_staleness_ms is not None:
-        fields["max_staleness_ms"] = line.max_staleness_ms
+    for name in _OPTIONAL_FIELDS:
+        if (value := getattr(line, name)) is not None:
+            fields[name] = value
 
     data = msgspec.json.encode(fields) + b"\n"
     if len(data) > limits.HISTORY_LINE_BYTES_MAX:
@@ -377,6 +386,7 @@ _ENCODED_FIELDS: Final = (
     "level",
     "error",
 )
+_OPTIONAL_FIELDS: Final = ("max_staleness_ms", "required", "acked")  # left out if they are unset
 
 
 # Operations in words: requests and responses as tables and reports show them.

@@ -211,7 +211,7 @@ def _print_result(result: "RunResult") -> None:
         return
 
     rows = [
-        [str(check["workload"] or "all"), str(check["check"]), str(check["verdict"]), _counts(check["counts"])]
+        [str(check["workload"] or "all"), str(check["check"]), str(check["verdict"]), _counts(check)]
         for check in document["checks"]
     ]
     output.write_rows(["workload", "check", "verdict", "counts"], rows, output_mode())
@@ -265,8 +265,14 @@ def _caveats(document: dict[str, Any]) -> list[str]:
     return caveats
 
 
-def _counts(counts: dict[str, Any]) -> str:
-    texts = [f"{name.replace('_', ' ')} {number:,}" for name, number in counts.items() if isinstance(number, int)]
+def _counts(check: dict[str, Any]) -> str:
+    from kvjepsen.checking.labels import count_label
+
+    texts = [
+        f"{count_label(check['check'], name)}: {number:,}"
+        for name, number in check["counts"].items()
+        if isinstance(number, int)
+    ]
     return ", ".join(texts[:_COUNTS_PER_CHECK_MAX])
 
 
@@ -387,10 +393,11 @@ class StatusLine:
 
     def show(self, status: "Status") -> None:
         """Display `status`. The run calls this a few times a second."""
+        pending = f", {status.pending:,} pending at ONE" if status.pending else ""
         line = (
             f"{status.phase:<7}{_elapsed_text(status):>11}  {status.ok:,} ok, "
-            f"{status.refused:,} refused, {status.unknown:,} unknown  leader {status.leader or '-'}  "
-            f"faults {status.faults}{': ' + status.fault if status.fault else ''}"
+            f"{status.refused:,} refused, {status.unknown - status.pending:,} unknown{pending}  "
+            f"leader {status.leader or '-'}  faults {status.faults}{': ' + status.fault if status.fault else ''}"
         )
         if self._terminal:
             width = shutil.get_terminal_size().columns - 1  # a line that wraps could not be erased

@@ -10,7 +10,8 @@ from typing import Final
 import numpy as np
 
 from kvjepsen import limits
-from kvjepsen.records import History, Operation
+from kvjepsen.checking.labels import count_label
+from kvjepsen.records import PENDING, History, Operation
 from kvjepsen.report import markup, plots, timeline
 from kvjepsen.report.markup import Child, Html, join, printable, tag
 from kvjepsen.report.plots import latency_ms
@@ -170,7 +171,7 @@ def _guarantee_cell(check: Check) -> Html:
 
 def _counts_of_check(check: Check) -> Html:
     figures = [
-        f"{markup.humanize(name)} {markup.statistic(number)}"
+        f"{count_label(check.check, name)}: {markup.statistic(number)}"
         for name, number in list(check.counts.items())[:_COUNTS_MAX]
     ]
     return tag("span", " · ".join(figures) or "-", class_="numbers")
@@ -357,7 +358,7 @@ def _one_outcome(op: Operation) -> str:
         return "committed"
     if op.outcome == "fail":
         return "superseded" if op.error == "superseded" else "refused"
-    is_acknowledged = op.answered_ns is not None and op.error in (None, "pending")
+    is_acknowledged = op.answered_ns is not None and op.error in (None, PENDING)
     return "open" if is_acknowledged else "silent"
 
 

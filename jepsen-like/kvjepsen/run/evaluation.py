@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, Literal, NamedTuple
 
-from kvjepsen.checking import agreement, durability, replicas, sessions, stability
+from kvjepsen.checking import acks, agreement, durability, replicas, sessions, stability
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.nemesis.driver import InjectedFault
 from kvjepsen.records import FINAL, History, Operation
@@ -48,6 +48,7 @@ def run_checks(history: History, workloads: Sequence[type[Workload]]) -> list[tu
     single_key_history = history.select(lambda op: (op.key or "").startswith(prefixes))
     cluster_wide = (
         ("durability", "every acknowledged write appears in the final reads", durability.check(single_key_history)),
+        ("acks", acks.GUARANTEE, acks.check(history)),
         ("replicas", "all replicas converge to the same state", replicas.check(history)),
         (
             "sessions",

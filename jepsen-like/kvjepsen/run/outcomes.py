@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from kvjepsen.records import FINAL, Line, Outcome, outcome_of
+from kvjepsen.records import FINAL, PENDING, Line, Outcome, outcome_of
 from kvjepsen.workloads import WORKLOADS
 
 
@@ -18,11 +18,13 @@ class OutcomeCounter:
     def __init__(self) -> None:
         self.counts: Counter[Outcome] = Counter()
         self._unknown: set[int | str] = set()  # the processes whose last operation is counted as unknown
+        self.pending: set[int | str] = set()  # those of them with a write at ONE whose receipt is still to be read
 
     def add(self, line: Line) -> None:
         """Count the next line of the history."""
         was_unknown = line.process in self._unknown
         self._unknown.discard(line.process)
+        self.pending.discard(line.process)
         if line.type == "invoke" or counted_workload(line.key, line.client) is None:
             return
         if was_unknown:
@@ -31,3 +33,5 @@ class OutcomeCounter:
         self.counts[outcome] += 1
         if outcome == "info":
             self._unknown.add(line.process)
+        if line.error == PENDING:
+            self.pending.add(line.process)

@@ -87,6 +87,8 @@ class Status:
     leader: str | None = None
     load_s: float = 0.0
     """The estimated total duration of the load. It excludes the final reads, whose duration is unknown."""
+    pending: int = 0
+    """How many of the `unknown` operations are acknowledged writes at ONE, whose receipts are read at the end."""
 
 
 @dataclass
@@ -594,6 +596,7 @@ class _PhaseRunner:
             status.ok = counts["ok"]
             status.refused = counts["fail"]
             status.unknown = counts["info"]
+            status.pending = len(self._outcomes.pending)
             status.leader = self._observer.leader
             self._on_status(status)
             with suppress(TimeoutError):

@@ -21,7 +21,7 @@ from kvjepsen import checker
 from kvjepsen.checking.models import MODELS, to_calls
 from kvjepsen.checking.verdict import Finding, Result, Verdict
 from kvjepsen.programs.receiver import Receiver
-from kvjepsen.records import ABSENT, ANY_NODE, FINAL, GONE, UNMET, History, Line, Recorder
+from kvjepsen.records import ABSENT, ANY_NODE, FINAL, GONE, PENDING, UNMET, History, Line, Recorder
 from kvjepsen.run.access import NO_CREDENTIALS, Access
 from kvstore.client import AsyncClient, LevelName, WriteResult
 from kvstore.client.txn import TxnResult
@@ -181,13 +181,16 @@ class Worker:
         if result is None:
             return None
 
+        # etcd's responses do not count the voters, so their results have 0 for both.
+        acks = {"required": result.required, "acked": result.acked} if result.required else {}
         if result.revision is None:  # a write at ONE
-            self.context.recorder.info(invocation, "pending")
+            self.context.recorder.info(invocation, PENDING, **acks)
             self.context.counts["accepted"] += 1
             self._process = self.context.new_process()
         else:
             self.context.last_revision = max(self.context.last_revision, result.revision)
-            self._count_outcome(self.context.recorder.ok(invocation, revision=result.revision, version=result.version))
+            completion = self.context.recorder.ok(invocation, revision=result.revision, version=result.version, **acks)
+            self._count_outcome(completion)
         return result
 
     async def mutate(

@@ -65,6 +65,7 @@ def test_run_with_every_workload_passes_with_a_complete_report(tmp_path: Path) -
         "lock": ("acknowledged",),
         "lease": ("keepalives", "judged"),
         "durability": (),
+        "acks": ("writes",),
         "replicas": (),
         "sessions": (),
         "agreement": (),

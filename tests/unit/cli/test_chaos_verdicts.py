@@ -68,3 +68,13 @@ def test_summary_of_a_real_run_counts_the_excuses(monkeypatch, tmp_path):
 
     _, shown = kv("chaos", "run", "--out", str(tmp_path / "new"))
     assert "#pops 2 job taken again after a fault" in " ".join(shown.split())
+
+
+def test_summary_of_a_real_run_says_what_its_counts_count(monkeypatch, tmp_path):
+    document = json.loads((write_run(tmp_path, "stale") / "results.json").read_text())
+    document["checks"][0] |= {"check": "events", "counts": {"published": 1_200, "given": 173, "again": 24}}
+    result = SimpleNamespace(document=document, verdict=document["verdict"], directory=tmp_path)
+    monkeypatch.setattr("kvjepsen.run.runner.run", Mock(return_value=result))
+
+    _, shown = kv("chaos", "run", "--out", str(tmp_path / "new"))
+    assert "published: 1,200, delivered: 173, redelivered: 24" in shown

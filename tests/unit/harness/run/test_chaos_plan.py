@@ -282,6 +282,11 @@ def test_progress_shows_elapsed_and_total_time(
     assert capsys.readouterr().err.startswith(f"kv: {expected_text}0 ok")
 
 
+def test_progress_counts_pending_writes_apart_from_unknown_outcomes(capsys):
+    StatusLine().show(Status(phase="after", unknown=188, pending=184))
+    assert " 4 unknown, 184 pending at ONE " in capsys.readouterr().err
+
+
 def test_scenario_file_accepts_the_released_key_for_protocols(tmp_path: Path) -> None:
     path = tmp_path / "old.toml"
     path.write_text('workloads = ["register"]\ndoors = ["redis"]\n')

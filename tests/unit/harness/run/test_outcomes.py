@@ -1,7 +1,9 @@
 """The progress line of a run and its report count operations in the same way."""
 
+import io
+
 from kvjepsen.formats import read_history
-from kvjepsen.records import FINAL, UNMET, Recorder
+from kvjepsen.records import FINAL, PENDING, UNMET, Recorder
 from kvjepsen.run.evaluation import count_operations
 from kvjepsen.run.outcomes import OutcomeCounter
 
@@ -31,3 +33,16 @@ def test_running_totals_equal_those_of_the_finished_history(tmp_path):
 
     assert counter.counts == {"ok": 2, "fail": 3, "info": 2}
     assert count_operations(read_history(path)) == {**counter.counts, "by_workload": {"register": counter.counts}}
+
+
+def test_write_at_one_is_pending_until_its_receipt_is_read():
+    counter = OutcomeCounter()
+    recorder = Recorder(io.BytesIO(), on_line=counter.add)
+    acknowledged, timed_out = (recorder.invoke(process, "write", key="set/a", level="one") for process in (0, 1))
+
+    recorder.info(acknowledged, PENDING)
+    recorder.info(timed_out, "timeout")
+    assert (counter.counts["info"], len(counter.pending)) == (2, 1)
+
+    recorder.ok(acknowledged, revision=1)
+    assert (counter.counts["info"], len(counter.pending)) == (1, 0)
