@@ -8,6 +8,7 @@ from unittest import mock
 from kvjepsen.mutants import Patch
 from kvstore.model import commands
 from kvstore.node.clocks.expiry_clock import ExpiryClock
+from kvstore.node.hinted.hints import HintLog
 from kvstore.node.leases.lease_timers import LeaseTimers
 from kvstore.state.effects import expiry
 from kvstore.state.lifetimes.expiry_deadlines import Deadlines
@@ -31,6 +32,21 @@ def early_deadlines() -> Patch:
 def late_deadlines() -> Patch:
     """A key expires after three times its time to live."""
     return _scaled_deadlines(3.0)
+
+
+def early_hint_deadlines() -> Patch:
+    """A key that was put at level ONE expires after half of its time to live."""
+    append = HintLog.append_write
+
+    def halved(self: HintLog, key: bytes, value: bytes | None, idempotency_key: bytes | None, ttl_ms: int = 0) -> Any:
+        return append(self, key, value, idempotency_key, (ttl_ms + 1) // 2)
+
+    return mock.patch.object(HintLog, "append_write", halved)
+
+
+def hints_without_clock() -> Patch:
+    """An entry of hints has no clock reading, so a time to live counts from the last write at another level."""
+    return mock.patch.object(commands, "needs_clock", return_value=False)
 
 
 def downtime_for_all_keys() -> Patch:
@@ -120,6 +136,8 @@ def uptime_deadlines() -> Patch:
 
 EXPIRY_MUTANTS = {
     "early-deadlines": early_deadlines,
+    "early-hint-deadlines": early_hint_deadlines,
+    "hints-without-clock": hints_without_clock,
     "downtime-for-all-keys": downtime_for_all_keys,
     "clock-from-zero": clock_from_zero,
     "outage-forgotten": outage_forgotten,

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import LocalError, UnknownFeatureLevel
 from kvstore.model import commands
-from kvstore.model.features import LINEAGE
+from kvstore.model.features import FEATURE_LEVEL, HINT_TTL, LINEAGE
 from kvstore.model.lineage import RESTORED_MS, founding
 from kvstore.node.recovery.pending_writes import (
     PendingWrite,
@@ -169,6 +169,9 @@ def _hand_off(
         entries.append(LogEntry(REGULAR_ENTRY + command, machine.applied_index + 1, machine.applied_term))
         _apply(machine, entries[-1], skipped)
 
+    if machine.feature_level < HINT_TTL and commands.needs_clock([write.op for write in pending]):
+        # Such a write shows that the cluster had this level, although the entry that raised it is lost.
+        append(commands.encode([commands.set_setting(FEATURE_LEVEL, HINT_TTL)], machine.last_stamp))
     if pending and machine.feature_level >= LINEAGE:
         # Record the recovery first. Otherwise the pending writes would get the revisions of lost writes, and a
         # condition on one of those could hold.

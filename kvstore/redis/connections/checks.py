@@ -53,8 +53,10 @@ def check_command(client: Client, command: Command | None, arguments: list[bytes
 
     will_be_queued = session.queue is not None and command.name not in CONTROL
     if session.write_level is Level.ONE and command.writes and (will_be_queued or not command.at_one):
+        refused = "a write in a transaction" if will_be_queued else command.name
         raise CommandError(
-            f"{command.name} needs the current value, which level one does not know; send KV.LEVEL quorum first",
+            f"{refused} needs a majority: the only writes at level one are SET, SETEX, PSETEX, DEL and UNLINK; "
+            "send KV.LEVEL quorum first",
             "LEVELONE",
         )
     if will_be_queued:

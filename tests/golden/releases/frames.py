@@ -227,6 +227,14 @@ def main() -> None:
     entries.append(log.encode_clock_step(STAMP))
     if HAS_DEADLINES:
         entries.append(log.encode([log.put(b"k", b"v")], STAMP, log.ClockReading(86_400_000, resumed=True)))
+    if features.LEVEL >= 14:
+        hints = [
+            *HINTS,
+            log.HintedPutTtl(b"k", b"v", STAMP.ms, 3, None, 30_000),
+            log.HintedPutTtl(b"k", b"w", STAMP.ms, 4, b"order 72", 1),
+        ]
+        assert {*map(type, hints)} == {*get_args(log.HintedWrite)}
+        entries.append(log.encode_hints(hints, STAMP, ORIGIN, log.ClockReading(86_400_000, resumed=False)))
     sections = {
         "greetings": [[type(each).__name__, message_fields(each), payload(frame).hex()] for each, frame in greetings],
         "messages": [[type(each).__name__, message_fields(each), payload(frame).hex()] for each, frame in encoded],

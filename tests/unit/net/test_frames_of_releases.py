@@ -74,7 +74,7 @@ def test_old_log_entries_decode_and_encode_identically(recorded_release: dict[st
         elif command.origin is None:
             assert commands.encode(list(command.ops), command.stamp, command.clock) == data
         else:
-            assert commands.encode_hints(command.hints, command.stamp, command.origin) == data
+            assert commands.encode_hints(command.hints, command.stamp, command.origin, command.clock) == data
 
 
 def test_old_operations_keep_the_digests_that_recognize_their_retries(recorded_release: dict[str, Any]) -> None:

@@ -42,9 +42,14 @@ def _bytes_of(op: dict[str, Any], field: str) -> bytes:
 
 
 def _in_pipeline(pipeline: Pipeline) -> list[Write]:
-    """Of the Redis commands, only deletes are drawn at level ONE."""
-    match pipeline:
-        case [*setup, (b"KV.LEVEL", b"one"), (b"DEL" | b"UNLINK", *keys)]:
-            prefix = database_prefix(1 if (b"SELECT", b"1") in setup else 0)
+    """A pipeline has at most one command at level ONE: its last."""
+    if (b"KV.LEVEL", b"one") not in pipeline:
+        return []
+
+    prefix = database_prefix(1 if (b"SELECT", b"1") in pipeline else 0)
+    match pipeline[-1]:
+        case (b"DEL" | b"UNLINK", *keys):
             return [(prefix + key, None) for key in keys]
+        case (b"SET", key, value, *_) | (b"SETEX" | b"PSETEX", key, _, value):
+            return [(prefix + key, value)]
     return []

@@ -80,8 +80,8 @@ def sources() -> dict[str, Callable[[Draw], Pipeline]]:
 
 def _pipeline(command: Command, draw: Draw) -> Pipeline:
     setup: Pipeline = [(b"SELECT", b"1")] if draw.chance(0.15) else []
-    # "alone" has twice the weight. A command that works at level ONE is sent at that level instead of in a pipeline.
-    form = draw.choice(("alone", "alone", "one" if command.at_one else "pipeline", "transaction", "script"))
+    # "alone" has twice the weight. If the command works at level ONE, half of those are sent at that level.
+    form = draw.choice(("alone", "one" if command.at_one else "alone", "pipeline", "transaction", "script"))
     words = _words(command, draw, form)
 
     if form == "alone":
