@@ -185,7 +185,8 @@ class AsyncClient(
         `ttl`: the key expires after so long, unless it is put again. `lease`: the key ends with this lease. Without
         either it stays.
 
-        At level one the result is pending (see `receipt`), and the write takes no condition and no lease.
+        At level one the result is pending (see `receipt`), and the write takes no condition and no lease. Its `ttl`
+        begins only when the leader has the write.
         `idempotency_key`: 1 to 256 bytes of printable text; a repetition with it gets the first result, for at least
         ten minutes.
 

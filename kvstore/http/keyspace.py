@@ -352,7 +352,7 @@ GET_USAGE: Final = Operation(
 
 
 async def get_usage(services: Services, request: Request, raw_key: str, query: str) -> Answer:
-    """Keys and memory by prefix and database, and the largest keys."""
+    """Keys and memory by prefix and database, and the largest keys. Pending writes are not counted."""
     params = GET_USAGE.query.parse(query)
     database = _DATABASE.of(params)
     depth = _DEPTH.of(params)

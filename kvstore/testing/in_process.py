@@ -161,6 +161,7 @@ class InProcessStore:
 
     async def _advance(self, duration_s: float) -> None:
         node = self._node
+        await _wait_until(lambda: not node.hints_pending)  # a time to live at level ONE begins with the handoff
         await self._settle_pops()
         self._clock.offset_s += duration_s
         node.leases.advance(duration_s)
@@ -185,6 +186,7 @@ class InProcessStore:
 
     async def _clear(self) -> None:
         machine = self._node.machine
+        await _wait_until(lambda: not self._node.hints_pending)  # their keys are not in the state yet
         await self._delete_keys()  # so that nothing more is popped
         while popped := tuple(islice(machine.collections.handouts, limits.REDIS_FLUSHED_KEYS_MAX)):
             await self._write(commands.atomic_batch((), [steps.Release(names=(), handouts=popped)]))

@@ -52,7 +52,7 @@ def du(prefix: str, database: int | None, depth: int, limit: int, level: "LevelN
     counted as for 'data_bytes_max'. With -o json, every prefix is listed.
 
     Every key is examined, a page at a time, so other requests are not delayed. Each key counts under the longest
-    prefix that it has.
+    prefix that it has. Pending writes at level one are not counted.
     """
     start = key_bytes(prefix)
     usage, bounds = run_with_client(lambda client: _read(client, start, database, depth, limit, level))
@@ -61,6 +61,8 @@ def du(prefix: str, database: int | None, depth: int, limit: int, level: "LevelN
         output.write_json(_document(usage))
     else:
         _show(usage, bounds, limit, mode)
+    if level == "one":  # at quorum, the node first hands off its pending writes
+        output.message("pending writes at level one are not counted; 'kv status' shows how many there are")
 
 
 async def _read(

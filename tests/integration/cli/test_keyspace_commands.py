@@ -273,6 +273,16 @@ async def test_du_shows_databases_prefixes_and_the_largest_keys(kv, store: Memor
     assert ["1", "1", "1.0", "MiB", "99%", "8.0", "MiB"] in [line.split() for line in (await kv("du")).out.splitlines()]
 
 
+async def test_du_at_level_one_says_that_it_omits_pending_writes(kv) -> None:
+    before = await kv("du")
+    assert before.err == ""
+
+    await kv("put pending v --level one --ttl 30")
+    printed = await kv("du --level one")
+    assert printed.out.splitlines()[0] == before.out.splitlines()[0]
+    assert "pending writes at level one are not counted" in printed.err
+
+
 async def test_backup_counts_keys_of_all_types_and_they_can_be_extracted(
     kv, store: MemoryStore, tmp_path: Path
 ) -> None:

@@ -5,11 +5,13 @@ import random
 from contextlib import closing
 
 import pytest
+from msgspec import structs
 
+from kvstore import limits
 from kvstore.encryption.envelope import NO_KEYS
 from kvstore.model import commands
-from kvstore.model.commands import HintedDelete, Origin
-from kvstore.model.features import FEATURE_LEVEL, LEVEL
+from kvstore.model.commands import ClockReading, HintedDelete, HintedPutTtl, Origin
+from kvstore.model.features import FEATURE_LEVEL, HINT_TTL, LEVEL
 from kvstore.model.membership import Configuration
 from kvstore.model.primitives import Stamp
 from kvstore.model.settings import TOMBSTONES_MAX
@@ -18,6 +20,7 @@ from kvstore.node.hinted.records import WriteRecord
 from kvstore.node.recovery.log_replay import recover_state
 from kvstore.node.recovery.survivors import Unrecoverable
 from kvstore.state.effects.new_cluster import REVISIONS_SKIPPED
+from kvstore.state.machine import Machine
 from kvstore.storage.entry import REGULAR_ENTRY
 from kvstore.testing.disk import SimDisk
 from tests.support.store.failing_disk import FailingDisk
@@ -34,13 +37,13 @@ KEYS = vault(1)
 class Member:
     """Writes the directory of a member, record by record. Entry 2 founds the cluster."""
 
-    def __init__(self, disk, name, keys=NO_KEYS, *, token="token", founded_ms=1):
+    def __init__(self, disk, name, keys=NO_KEYS, *, token="token", founded_ms=1, level=LEVEL):
         bootstrap = Bootstrap(name, MEMBERS, token)
         self.opened = open_directory(disk, name, bootstrap, random.Random(name), segment_bytes=12 << 10, vault=keys)
         self.journal = self.opened.journal
         self.append(
             commands.encode(
-                [commands.set_setting(FEATURE_LEVEL, LEVEL)], Stamp(founded_ms, counter=0, node="n1", sequence=0)
+                [commands.set_setting(FEATURE_LEVEL, level)], Stamp(founded_ms, counter=0, node="n1", sequence=0)
             ),
             term=1,
         )
@@ -191,6 +194,55 @@ def test_latest_of_the_pending_writes_of_a_key_wins(disk):
     )
     Member(disk, "n2").accept(*deletes).close()
     assert keys_of(recover(disk, "n1", "n2")) == "ay"
+
+
+def expiring_hint(key, ms, ttl_ms=60_000, idempotency_key=None):
+    return HintedPutTtl(key.encode(), b"value of " + key.encode(), ms, 0, idempotency_key, ttl_ms)
+
+
+def remaining_ms_after_start(machine, key, wall_ms):
+    """Apply the readings of a new cluster that starts at `wall_ms`, until it has subtracted its downtime."""
+    term = machine.applied_term + 1
+    start_ms = machine.deadlines.clock_ms
+    for passed_ms in (0, limits.DOWNTIME_CREDIT_DELAY_MS):
+        reading = ClockReading(start_ms + passed_ms, resumed=True)
+        entry = commands.encode([commands.expire_keys(0)], Stamp(wall_ms + passed_ms, 0, "n1", 0), reading)
+        machine.apply(machine.applied_index + 1, term, commands.decode(entry))
+    return machine.remaining_ms(key, None, stream=False) + limits.DOWNTIME_CREDIT_DELAY_MS
+
+
+def test_pending_time_to_live_loses_no_time_from_before_its_write(disk):
+    hour_ms = 3_600_000
+    written_ms = 10 * hour_ms
+    Member(disk, "n1").put("a").accept(hint("x"), expiring_hint("y", written_ms, ttl_ms=hour_ms)).close()
+
+    machine = recover_state(disk, ["n1"], wall_ms=written_ms).machine
+    assert remaining_ms_after_start(machine, b"y", written_ms) == hour_ms
+
+
+def test_copy_of_an_applied_write_is_recognized_in_a_batch_with_a_time_to_live(disk):
+    named = hint_put(b"x", b"value of x", 2_000, idempotency_key=b"once")
+    origin = Origin("n2", EPOCH, previous_epoch=0, first_sequence=1, wall_ms=2_000)
+    member = Member(disk, "n1").append(commands.encode_hints([named], STAMP, origin), term=1)
+    member.accept(structs.replace(named, ms=2_001), expiring_hint("y", ms=10_000_000)).close()
+
+    assert recover_state(disk, ["n1"], wall_ms=10_000_000).machine.get(b"x").version == 1
+
+
+@pytest.mark.parametrize("level", [1, HINT_TTL - 1])
+def test_pending_time_to_live_restores_the_feature_level_that_the_log_has_lost(disk, level):
+    Member(disk, "n1", level=level).put("a").accept(expiring_hint("x", ms=2_000)).close()
+
+    loader = Machine.loader()
+    for frame in recover(disk, "n1").machine.snapshot():
+        loader.add(frame)
+    machine = loader.finish()
+    assert (machine.feature_level, machine.remaining_ms(b"x", None, stream=False)) == (HINT_TTL, 60_000)
+
+
+def test_plain_pending_write_does_not_raise_the_feature_level(disk):
+    Member(disk, "n1", level=HINT_TTL - 1).accept(hint("x")).close()
+    assert recover(disk, "n1").machine.feature_level == HINT_TTL - 1
 
 
 def test_write_is_applied_once_although_it_is_in_several_places(disk):

@@ -29,6 +29,8 @@ PUT = HttpRequest("PUT", "/v1/kv/a", {}, b"v", "PUT /v1/kv/{key}")
         pytest.param(BATCH.with_parameter("level", "one"), [(b"a", None), (b"b", b"v")], id="batch at one"),
         pytest.param([(b"DEL", b"a")], [], id="DEL"),
         pytest.param([AT_ONE, (b"DEL", b"a", b"b")], [(b"a", None), (b"b", None)], id="DEL at one"),
+        pytest.param([AT_ONE, (b"SET", b"a", b"v", b"EX", b"5")], [(b"a", b"v")], id="SET at one"),
+        pytest.param([AT_ONE, (b"SETEX", b"a", b"5", b"v")], [(b"a", b"v")], id="SETEX at one"),
         pytest.param([(b"SELECT", b"1"), AT_ONE, (b"UNLINK", b"a")], [(b"__db1__:a", None)], id="another database"),
     ],
 )
@@ -36,7 +38,7 @@ def test_writes_at_one(sent, writes):
     assert writes_at_one(sent) == writes
 
 
-@pytest.mark.parametrize("source", ["POST /v1/batch", "DELETE /v1/kv/{key}", "DEL", "UNLINK"])
+@pytest.mark.parametrize("source", ["POST /v1/batch", "DELETE /v1/kv/{key}", "DEL", "UNLINK", "SET", "PSETEX"])
 def test_odd_requests_are_understood(source):
     requests = [SOURCES[source](Draw(seed, odd_share=0.5)) for seed in range(300)]
     assert [write for each in requests for write in writes_at_one(each)]
