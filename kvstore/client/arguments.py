@@ -7,7 +7,7 @@ Durations are seconds or a `timedelta`. A lifetime is called `ttl`; the name of 
 import math
 import operator
 from datetime import datetime, timedelta
-from typing import Any, Literal, Protocol
+from typing import Any, Final, Literal, Protocol
 
 from kvstore import limits
 from kvstore.errors import BadRequest
@@ -18,6 +18,9 @@ Duration = float | timedelta
 
 LevelName = Literal["one", "quorum", "all", "ONE", "QUORUM", "ALL"] | Level
 """How many members a request waits for: one node, a majority, or every member. Any letter case is accepted."""
+
+OMITTED: Final[Any] = ...
+"""The default of `if_revision`, which tells an omitted condition from an explicit None."""
 
 
 class InvalidArgument(BadRequest, ValueError):

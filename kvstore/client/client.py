@@ -4,6 +4,7 @@ The rules for retries are in failover.py, those of sessions in sessions.py, the 
 """
 
 import json
+import warnings
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, TypeVar, cast, overload
@@ -20,6 +21,7 @@ from kvstore.client._calls.messages import name_key
 from kvstore.client._calls.paging import flattened
 from kvstore.client._retry.receipts import poll_receipt, receipt_request
 from kvstore.client.arguments import (
+    OMITTED,
     Duration,
     HasId,
     InvalidArgument,
@@ -38,7 +40,7 @@ from kvstore.client.mirror import AsyncMirror
 from kvstore.client.results import RangePage, WriteResult, parse_range, parse_receipt, parse_record, parse_write
 from kvstore.client.retry import Pacing
 from kvstore.client.transport import Request, Transport
-from kvstore.errors import KvError, LocalError, NotFound, TooLarge
+from kvstore.errors import BadRequest, KvError, LocalError, NotFound, TooLarge
 from kvstore.model.results import Receipt, Record
 from kvstore.tls.certificates import Tls
 from kvstore.util.tasks import Tasks
@@ -47,6 +49,10 @@ T = TypeVar("T")
 
 _BYTES = {"Accept": "application/octet-stream"}
 _NO_HEADERS: dict[str, str] = {}
+_NO_CONDITION = (
+    "if_revision=None writes without a condition. A write at level one has the revision None while it is pending: "
+    "take the revision from wait_receipt(written.receipt). For no condition, omit if_revision."
+)
 
 
 class AsyncClient(
@@ -68,6 +74,7 @@ class AsyncClient(
         self,
         endpoints: str | Sequence[str] | None = None,
         *,
+        level: LevelName = "quorum",
         timeout_s: Duration = 5.0,
         sessions: bool = True,
         stamps: bool = True,
@@ -87,6 +94,10 @@ class AsyncClient(
         KV_ENDPOINTS or KV_URL, or else http://127.0.0.1:8480; only then do certificates and credentials come from the
         environment, too. `from_env` reads all that `kv` reads. `timeout_s`: the default for every method.
 
+        `level`: what an omitted `level` of a method means. A call that this level cannot serve, such as a condition at
+        level one, raises BadRequest. Locks, elections, leases, counters, tables, mirrors, events and the items of a
+        batch ignore it. No variable or profile sets it.
+
         `token` is sent as it is; for `user` and `password` the client gets and renews tokens itself.
 
         `tls`: the trusted CAs and the client's certificate, reloaded when the files change. By default the system's
@@ -104,11 +115,13 @@ class AsyncClient(
         `sessions=False`: writes at levels quorum and all are not retried once their outcome is unknown.
         `stamps=False`: with writes at level one, this client's requests keep their order only at the same node.
 
-        Raises ValueError for an invalid endpoint, algorithm or weight. `transport` and `pacing` are for tests.
+        Raises ValueError for an invalid endpoint, level, algorithm or weight. `transport` and `pacing` are for tests.
         """
         self._batching = batching
+        self._has_written_at_one = False
         super().__init__(
             endpoints,
+            level=level,
             timeout_s=timeout_s,
             sessions=sessions,
             stamps=stamps,
@@ -170,8 +183,8 @@ class AsyncClient(
         key: Data,
         value: Data,
         *,
-        level: LevelName = "quorum",
-        if_revision: int | None = None,
+        level: LevelName | None = None,
+        if_revision: int | None = OMITTED,
         if_absent: bool = False,
         if_exists: bool = False,
         lease: int | HasId | None = None,
@@ -180,7 +193,8 @@ class AsyncClient(
         timeout_s: Duration | None = None,
     ) -> WriteResult:
         """Writes `value`, which is text or bytes. One condition is allowed: `if_revision` (the key's mod_revision),
-        `if_absent` or `if_exists`.
+        `if_absent` or `if_exists`. `if_revision=None` is no condition. Because None is also the `revision` of a pending
+        write, it gives a DeprecationWarning once this client has written at level one.
 
         `ttl`: the key expires after so long, unless it is put again. `lease`: the key ends with this lease. Without
         either it stays.
@@ -194,12 +208,13 @@ class AsyncClient(
         """
         key = as_bytes("key", key)
         value = as_bytes("value", value)
-        if_revision = revision_number("if_revision", if_revision)
+        level = self._level_or_default(level)
+        if_revision = None if if_revision is OMITTED else self._given_revision(if_revision)
         try:
             # A batched Put cannot carry a lease, a ttl or `if_exists`.
             if self._batching and lease is None and ttl is None and not if_exists:
                 op = Put(key, value, level, if_revision, if_absent, idempotency_key)
-                return cast(WriteResult, await self._in_batch(op, timeout_s))
+                return self._noted(cast(WriteResult, await self._in_batch(op, timeout_s)))
 
             if len(value) > limits.VALUE_BYTES_MAX:
                 raise TooLarge(f"the value has {len(value):,} bytes; at most {limits.VALUE_BYTES_MAX:,} are allowed")
@@ -213,7 +228,7 @@ class AsyncClient(
                 parameters = query([("level", level), ("lease", lease), ("ttl_seconds", ttl)])
             request = Request("PUT", key_path(key), parameters, headers, value, write=True)
             reply = await self._write(request, level, idempotency_key, timeout_s, key)
-            return parse_write(key, reply.body)
+            return self._noted(parse_write(key, reply.body))
         except KvError as error:
             name_key(error, key, if_revision=if_revision, if_absent=if_absent)  # puts the key into its message
             raise
@@ -223,8 +238,8 @@ class AsyncClient(
         key: Data,
         value: Any,
         *,
-        level: LevelName = "quorum",
-        if_revision: int | None = None,
+        level: LevelName | None = None,
+        if_revision: int | None = OMITTED,
         if_absent: bool = False,
         if_exists: bool = False,
         lease: int | HasId | None = None,
@@ -239,17 +254,20 @@ class AsyncClient(
             error_type = TypeError if isinstance(error, TypeError) else ValueError
             raise error_type(f"The value for '{printable(key)}' cannot be written as JSON: {error}") from None
 
+        # A None is not passed on, or `put` would warn again, about this line.
+        revision = None if if_revision is OMITTED else self._given_revision(if_revision)
+        condition: dict[str, Any] = {} if revision is None else {"if_revision": revision}
         return await self.put(
             key,
             encoded,
             level=level,
-            if_revision=if_revision,
             if_absent=if_absent,
             if_exists=if_exists,
             lease=lease,
             ttl=ttl,
             idempotency_key=idempotency_key,
             timeout_s=timeout_s,
+            **condition,
         )
 
     async def increment(
@@ -275,23 +293,24 @@ class AsyncClient(
         self,
         key: Data,
         *,
-        level: LevelName = "quorum",
-        if_revision: int | None = None,
+        level: LevelName | None = None,
+        if_revision: int | None = OMITTED,
         idempotency_key: str | None = None,
         timeout_s: Duration | None = None,
     ) -> WriteResult:
         """Deletes `key`, with the options of `put`. Raises NotFound if it does not exist, except at level one."""
         key = as_bytes("key", key)
-        if_revision = revision_number("if_revision", if_revision)
+        level = self._level_or_default(level)
+        if_revision = None if if_revision is OMITTED else self._given_revision(if_revision)
         try:
             if self._batching:
                 op = Delete(key, level, if_revision, idempotency_key)
-                return cast(WriteResult, await self._in_batch(op, timeout_s))
+                return self._noted(cast(WriteResult, await self._in_batch(op, timeout_s)))
 
             headers = _condition(if_revision)
             request = Request("DELETE", key_path(key), query([("level", level)]), headers, body=None, write=True)
             reply = await self._write(request, level, idempotency_key, timeout_s, key)
-            return parse_write(key, reply.body)
+            return self._noted(parse_write(key, reply.body))
         except KvError as error:
             name_key(error, key, if_revision=if_revision)
             raise
@@ -313,7 +332,7 @@ class AsyncClient(
         self,
         key: Data,
         *,
-        level: LevelName = "quorum",
+        level: LevelName | None = None,
         min_revision: int | None = None,
         max_staleness_ms: int | timedelta | None = None,
         revision: int | None = None,
@@ -327,6 +346,7 @@ class AsyncClient(
         longer ago than that. At level one a record with mod_revision 0 is a write that is still pending.
         """
         key = as_bytes("key", key)
+        level = self._level_or_default(level)
         if self._batching and min_revision is None and max_staleness_ms is None and revision is None:
             return cast(Record | None, await self._in_batch(Get(key, level), timeout_s))
 
@@ -348,19 +368,20 @@ class AsyncClient(
 
     @overload
     async def get_value(
-        self, key: Data, *, level: LevelName = ..., timeout_s: Duration | None = ...
+        self, key: Data, *, level: LevelName | None = ..., timeout_s: Duration | None = ...
     ) -> bytes | None: ...
 
     @overload
     async def get_value(
-        self, key: Data, default: T, *, level: LevelName = ..., timeout_s: Duration | None = ...
+        self, key: Data, default: T, *, level: LevelName | None = ..., timeout_s: Duration | None = ...
     ) -> bytes | T: ...
 
     async def get_value(
-        self, key: Data, default: Any = None, *, level: LevelName = "quorum", timeout_s: Duration | None = None
+        self, key: Data, default: Any = None, *, level: LevelName | None = None, timeout_s: Duration | None = None
     ) -> Any:
         """The value of `key` as bytes, or `default` if it does not exist. Cheaper than `get`."""
         key = as_bytes("key", key)
+        level = self._level_or_default(level)
         if self._batching:
             record = cast(Record | None, await self._in_batch(Get(key, level), timeout_s))
             return default if record is None else record.value
@@ -372,15 +393,17 @@ class AsyncClient(
             return default
 
     @overload
-    async def get_text(self, key: Data, *, level: LevelName = ..., timeout_s: Duration | None = ...) -> str | None: ...
+    async def get_text(
+        self, key: Data, *, level: LevelName | None = ..., timeout_s: Duration | None = ...
+    ) -> str | None: ...
 
     @overload
     async def get_text(
-        self, key: Data, default: T, *, level: LevelName = ..., timeout_s: Duration | None = ...
+        self, key: Data, default: T, *, level: LevelName | None = ..., timeout_s: Duration | None = ...
     ) -> str | T: ...
 
     async def get_text(
-        self, key: Data, default: Any = None, *, level: LevelName = "quorum", timeout_s: Duration | None = None
+        self, key: Data, default: Any = None, *, level: LevelName | None = None, timeout_s: Duration | None = None
     ) -> Any:
         """The value of `key` as text, or `default` if it does not exist. Raises ValueError if it is not UTF-8."""
         value = await self.get_value(key, level=level, timeout_s=timeout_s)
@@ -390,7 +413,7 @@ class AsyncClient(
             raise ValueError(f"The value of '{printable(key)}' is not UTF-8 text. Read it with get_value().") from None
 
     async def get_json(
-        self, key: Data, default: Any = None, *, level: LevelName = "quorum", timeout_s: Duration | None = None
+        self, key: Data, default: Any = None, *, level: LevelName | None = None, timeout_s: Duration | None = None
     ) -> Any:
         """The value of `key` parsed as JSON, or `default` if it does not exist. Raises ValueError if it is not JSON."""
         value = await self.get_value(key, level=level, timeout_s=timeout_s)
@@ -431,7 +454,7 @@ class AsyncClient(
         would have returned, or the error that it would have raised.
 
         They are independent and concurrent: a Get may or may not see a Put of the same batch, and of two Puts of one
-        key either may be the last.
+        key either may be the last. Each has its own `level`, quorum unless given, whatever the client's default.
         """
         self._reopen_if_forked()
         if isinstance(ops, (Put, Delete, Get)):
@@ -440,7 +463,9 @@ class AsyncClient(
 
         results = await self._batches.send(ops, self._timeout(timeout_s))
         for op, result in zip(ops, results, strict=True):
-            if isinstance(result, KvError) and not isinstance(op, Get):
+            if isinstance(result, WriteResult):
+                self._noted(result)
+            elif isinstance(result, KvError) and not isinstance(op, Get):
                 if_absent = isinstance(op, Put) and op.if_absent
                 name_key(result, op.key, if_revision=op.if_revision, if_absent=if_absent)
         return results
@@ -455,7 +480,7 @@ class AsyncClient(
         cursor: str | None = None,
         reverse: bool = False,
         revision: int | None = None,
-        level: LevelName = "quorum",
+        level: LevelName | None = None,
         count_only: bool = False,
         timeout_s: Duration | None = None,
     ) -> RangePage:
@@ -472,7 +497,7 @@ class AsyncClient(
                 ("cursor", cursor),
                 ("reverse", "true" if reverse else None),
                 ("revision", revision_number("revision", revision)),
-                ("level", level),
+                ("level", self._level_or_default(level)),
                 ("count_only", "true" if count_only else None),
             ]
         )
@@ -488,7 +513,7 @@ class AsyncClient(
         limit: int | None = None,
         reverse: bool = False,
         revision: int | None = None,
-        level: LevelName = "quorum",
+        level: LevelName | None = None,
         timeout_s: Duration | None = None,
     ) -> AsyncIterator[RangePage]:
         """Every page of the range, or the pages with its first `limit` keys. All are of one revision, except at level
@@ -529,7 +554,7 @@ class AsyncClient(
         limit: int | None = None,
         reverse: bool = False,
         revision: int | None = None,
-        level: LevelName = "quorum",
+        level: LevelName | None = None,
         timeout_s: Duration | None = None,
     ) -> AsyncIterator[Sequence[tuple[bytes, Record]]]:
         """Every key of the range with its record, or the first `limit` of them, read page by page at one revision."""
@@ -545,9 +570,29 @@ class AsyncClient(
         ):
             yield page.records
 
+    def _noted(self, written: WriteResult) -> WriteResult:
+        """Returns `written`, and remembers for `_given_revision` if it is pending."""
+        if written.revision is None:
+            self._has_written_at_one = True
+        return written
+
+    def _given_revision(self, if_revision: int | None) -> int | None:
+        """An `if_revision` that was passed. A public method must call this itself, so that a warning names its caller.
+
+        None may be the revision of a pending write, and then the caller expects a condition. It is not refused, because
+        released programs pass None for no condition.
+        """
+        if if_revision is None and self._has_written_at_one:
+            warnings.warn(_NO_CONDITION, DeprecationWarning, stacklevel=3)
+        return revision_number("if_revision", if_revision)
+
     async def _in_batch(self, op: BatchOp, timeout_s: Duration | None) -> object:
         self._reopen_if_forked()
-        return await self._auto_batcher.call(op, self._timeout(timeout_s))
+        try:
+            return await self._auto_batcher.call(op, self._timeout(timeout_s))
+        except BadRequest as error:
+            self._explain_default_level(error, level_name(op.level))
+            raise
 
     async def _get_alone(self, op: Get, timeout_s: float) -> BatchResult:
         """Sends one Get of a batch as a request of its own. As in a batch, an error is returned, not raised."""

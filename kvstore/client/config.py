@@ -29,8 +29,9 @@ from kvstore.util.text_files import NotText, first_line
 T = TypeVar("T")
 
 _FILES: Final = ("cacert", "cert", "key", "password_file", "token_file")
-NAMES: Final = ("endpoints", "output", "timeout", "user", "password", "token", *_FILES)
-"""The keys of a profile. The variable of each is `KV_` and its name in upper case."""
+NAMES: Final = ("endpoints", "level", "output", "timeout", "user", "password", "token", *_FILES)
+"""The keys of a profile. The variable of each is `KV_` and its name in upper case. Only `kv` uses `level` and
+`output`: a variable must not weaken the guarantees of a program's libraries."""
 SECRET_BYTES_MAX: Final = 8_192
 
 _URL_PARAMETERS: Final = ("timeout", "token", *_FILES)

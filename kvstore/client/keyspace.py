@@ -67,13 +67,14 @@ class KeyspaceCalls(Calls):
         key: Data | None = None,
         start: Data | None = None,
         end: Data | None = None,
-        level: LevelName = "quorum",
+        level: LevelName | None = None,
         timeout_s: Duration | None = None,
         skip_protected: bool = False,
     ) -> AsyncIterator[Sequence[KeyInfo]]:
         """The keys of all types in a range, in order: type, size and time to live, without their contents.
         `skip_protected` leaves out those that FLUSHDB spares, and needs a node of version 0.12 or later.
         """
+        level = self._level_or_default(level)
         options = [("level", level), ("skip_protected", "true" if skip_protected else None)]
         async for page in self._read_pages("/v1/keys", [*_range(prefix, key, start, end), *options], timeout_s):
             yield _parse_list(page, "keys", info_from_json)
@@ -84,10 +85,11 @@ class KeyspaceCalls(Calls):
         *,
         start: Data | None = None,
         end: Data | None = None,
-        level: LevelName = "quorum",
+        level: LevelName | None = None,
         timeout_s: Duration | None = None,
     ) -> KeyCounts:
         """The number of strings, collections and streams in a range."""
+        level = self._level_or_default(level)
         parameters = query([*_range(prefix, key=None, start=start, end=end), ("limit", 0), ("level", level)])
         with _explaining_old_node():
             reply = await self._send(Request("GET", "/v1/keys", parameters, JSON, body=None, write=False), timeout_s)
@@ -101,12 +103,13 @@ class KeyspaceCalls(Calls):
         key: Data | None = None,
         start: Data | None = None,
         end: Data | None = None,
-        level: LevelName = "quorum",
+        level: LevelName | None = None,
         timeout_s: Duration | None = None,
     ) -> AsyncIterator[Sequence[KeyPart]]:
         """The contents of the keys of all types in a range, in order. A large key comes in several parts, all of one
         moment. Raises Compacted if the node fails in the middle of a key that is being changed.
         """
+        level = self._level_or_default(level)
         async for page in self._read_pages("/v1/dump", [*_range(prefix, key, start, end), ("level", level)], timeout_s):
             yield _parse_list(page, "parts", part_from_json)
 
@@ -114,13 +117,14 @@ class KeyspaceCalls(Calls):
         self,
         parts: Sequence[KeyPart],
         *,
-        level: LevelName = "quorum",
+        level: LevelName | None = None,
         idempotency_key: str | None = None,
         timeout_s: Duration | None = None,
     ) -> list[str | None]:
         """Writes `parts` of `dump` together: at most 1,000 elements. Part 0 replaces what its key holds; later parts
         append. Returns for each part None, or why it was not written completely.
         """
+        level = self._level_or_default(level)
         body = json.dumps({"parts": [part_json(part) for part in parts]}, ensure_ascii=False).encode()
         request = Request("POST", "/v1/restore", query([("level", level)]), JSON_BODY, body, write=True)
         with _explaining_old_node():
@@ -134,10 +138,11 @@ class KeyspaceCalls(Calls):
         key: Data | None = None,
         start: Data | None = None,
         end: Data | None = None,
-        level: LevelName = "quorum",
+        level: LevelName | None = None,
         timeout_s: Duration | None = None,
     ) -> KeysDeleted:
         """Deletes the first few hundred keys of a range, of all types. Call it until none is `left`."""
+        level = self._level_or_default(level)
         parameters = query([*_range(prefix, key, start, end, read=False), ("level", level)])
         request = Request("DELETE", "/v1/keys", parameters, JSON, body=None, write=True)
         with _explaining_old_node():
@@ -151,7 +156,7 @@ class KeyspaceCalls(Calls):
         database: int | None = None,
         depth: int = 1,
         largest: int = 10,
-        level: LevelName = "quorum",
+        level: LevelName | None = None,
         progress: Callable[[int, int], object] | None = None,
         timeout_s: Duration | None = None,
     ) -> Usage:
@@ -164,7 +169,7 @@ class KeyspaceCalls(Calls):
             ("database", database),
             ("depth", depth),
             ("largest", largest),
-            ("level", level),
+            ("level", self._level_or_default(level)),
         ]
 
         totals: dict[bytes, PrefixUsage] = {}

@@ -26,6 +26,7 @@ from types import TracebackType
 from typing import Any, ClassVar, Final, NamedTuple, ParamSpec, Protocol, Self, TypeVar
 
 from kvstore.client import txn
+from kvstore.client._calls.levels import at_quorum
 from kvstore.client._calls.lock_queue import (
     LocalContenders,
     Place,
@@ -132,7 +133,7 @@ class AsyncLock:
         once: bytes | None = None,
     ) -> None:
         self.name = name.encode() if isinstance(name, str) else name
-        self._client = client
+        self._client = at_quorum(client)
         self._value = value
         self._ttl_seconds = ttl_seconds
         self._timeout_s = timeout_s
@@ -376,7 +377,7 @@ class AsyncElection:
         *,
         wait_s: float | None = None,
     ) -> None:
-        self._client = client
+        self._client = at_quorum(client)
         self._timeout_s = timeout_s
         self._lock = _Leadership(client, name, value, ttl_seconds, timeout_s, wait_s=wait_s)
 

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
 
 from kvstore import limits
 from kvstore.client._calls.base import INHERITED
+from kvstore.client._calls.levels import at_quorum
 from kvstore.client.arguments import Duration, LevelName
 from kvstore.client.data import printable
 from kvstore.client.watch import AsyncWatch
@@ -106,7 +107,7 @@ class AsyncMirror(MirrorMapping[V]):
     ) -> None:
         self.revision = 0
         self.unreadable: set[str] = set()
-        self._client = client
+        self._client = at_quorum(client)
         self._prefix = prefix
         self._decode = decode
         self._level = level

@@ -13,16 +13,16 @@ import functools
 import inspect
 import os
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from datetime import date
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
 from kvstore.balancing import Balancer
 from kvstore.client._blocking.runner import Latch, LoopThread, Wrapper, blocking, blocking_iterator
 from kvstore.client._calls.base import INHERITED
-from kvstore.client.arguments import Duration, LevelName
+from kvstore.client.arguments import OMITTED, Duration, LevelName
 from kvstore.client.client import AsyncClient
 from kvstore.client.config import Configurable
 from kvstore.client.data import Data
@@ -398,6 +398,22 @@ class Election(_LockLike[AsyncElection]):
     observe = blocking_iterator(AsyncElection.observe, endless=True)
 
 
+def _blocking_write(
+    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Wrapper[AsyncClient], P], T]:
+    """`blocking` for a method with `if_revision`. It warns of a None in the calling thread, which has the line."""
+    run = blocking(method)
+
+    @functools.wraps(run)
+    def call(self: Wrapper[AsyncClient], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        if kwargs.get("if_revision", OMITTED) is None:
+            self._wrapped._given_revision(None)
+            del kwargs["if_revision"]
+        return run(self, *args, **kwargs)
+
+    return call
+
+
 class Client(Wrapper[AsyncClient], Configurable):
     """The client for programs without an event loop: `with Client() as kv: kv.put("k", "v")`. Threads and signal
     handlers may share it. In a forked child it reconnects. After `close`, every method raises RuntimeError.
@@ -413,6 +429,7 @@ class Client(Wrapper[AsyncClient], Configurable):
         self,
         endpoints: str | Sequence[str] | None = None,
         *,
+        level: LevelName = "quorum",
         timeout_s: Duration = 5.0,
         sessions: bool = True,
         stamps: bool = True,
@@ -431,6 +448,10 @@ class Client(Wrapper[AsyncClient], Configurable):
         KV_ENDPOINTS or KV_URL, or else http://127.0.0.1:8480; only then do certificates and credentials come from the
         environment, too. `from_env` reads all that `kv` reads. `timeout_s`: the default for every method.
 
+        `level`: what an omitted `level` of a method means. A call that this level cannot serve, such as a condition at
+        level one, raises BadRequest. Locks, elections, leases, counters, tables, mirrors, events and the items of a
+        batch ignore it. No variable or profile sets it.
+
         `token` is sent as it is; for `user` and `password` the client gets and renews tokens itself. `tls`: the trusted
         CAs and the client's certificate; with KV_ENDPOINTS, by default what KV_CACERT, KV_CERT and KV_KEY name.
 
@@ -443,10 +464,11 @@ class Client(Wrapper[AsyncClient], Configurable):
         `sessions=False`: writes are not retried once their outcome is unknown. `stamps=False`: with writes at level
         one, this client's requests keep their order only at the same node.
 
-        Raises ValueError for an invalid endpoint, algorithm or weight.
+        Raises ValueError for an invalid endpoint, level, algorithm or weight.
         """
         client = AsyncClient(
             endpoints,
+            level=level,
             timeout_s=timeout_s,
             sessions=sessions,
             stamps=stamps,
@@ -508,22 +530,26 @@ class Client(Wrapper[AsyncClient], Configurable):
     if TYPE_CHECKING:  # `blocking` cannot carry overloads
 
         @overload
-        def get_value(self, key: Data, *, level: LevelName = ..., timeout_s: Duration | None = ...) -> bytes | None: ...
+        def get_value(
+            self, key: Data, *, level: LevelName | None = ..., timeout_s: Duration | None = ...
+        ) -> bytes | None: ...
 
         @overload
         def get_value(
-            self, key: Data, default: T, *, level: LevelName = ..., timeout_s: Duration | None = ...
+            self, key: Data, default: T, *, level: LevelName | None = ..., timeout_s: Duration | None = ...
         ) -> bytes | T: ...
 
         def get_value(self, key: Data, default: Any = None, **options: Any) -> Any:
             """The value of `key` as bytes, or `default` if it does not exist."""
 
         @overload
-        def get_text(self, key: Data, *, level: LevelName = ..., timeout_s: Duration | None = ...) -> str | None: ...
+        def get_text(
+            self, key: Data, *, level: LevelName | None = ..., timeout_s: Duration | None = ...
+        ) -> str | None: ...
 
         @overload
         def get_text(
-            self, key: Data, default: T, *, level: LevelName = ..., timeout_s: Duration | None = ...
+            self, key: Data, default: T, *, level: LevelName | None = ..., timeout_s: Duration | None = ...
         ) -> str | T: ...
 
         def get_text(self, key: Data, default: Any = None, **options: Any) -> Any:
@@ -533,10 +559,10 @@ class Client(Wrapper[AsyncClient], Configurable):
         get_value = blocking(AsyncClient.get_value)
         get_text = blocking(AsyncClient.get_text)
 
-    put = blocking(AsyncClient.put)
-    put_json = blocking(AsyncClient.put_json)
+    put = _blocking_write(AsyncClient.put)
+    put_json = _blocking_write(AsyncClient.put_json)
     increment = blocking(AsyncClient.increment)
-    delete = blocking(AsyncClient.delete)
+    delete = _blocking_write(AsyncClient.delete)
     receipt = blocking(AsyncClient.receipt)
     wait_receipt = blocking(AsyncClient.wait_receipt)
     get = blocking(AsyncClient.get)

@@ -18,11 +18,12 @@ writes the row: give a new field a default, and let programs that know it write 
 
 from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
 from kvstore.client import txn
+from kvstore.client._calls.levels import at_quorum
 from kvstore.client._calls.lock_queue import belongs_to_lock
 from kvstore.client.client import AsyncClient
 from kvstore.client.mirror import AsyncMirror
@@ -54,13 +55,13 @@ class Entry(NamedTuple, Generic[Row]):
 class Table(Generic[Row]):
     """The rows under `prefix`. Keys are text. A prefix should end in "/", and not be the beginning of another table's.
 
-    Writes are the client's: at level quorum, retried safely, with the same errors. A row that could not be read back,
-    such as one with a float in an `int` field, raises NotARow and is not written.
+    Calls are at level quorum, whatever the client's default, with its retries and errors. A row that could not be read
+    back, such as one with a float in an `int` field, raises NotARow and is not written.
     """
 
     def __init__(self, client: AsyncClient, prefix: str, row: type[Row]) -> None:
         self.prefix = prefix
-        self._client = client
+        self._client = at_quorum(client)
         self._decoder = msgspec.json.Decoder(row)
 
     def key(self, name: str) -> bytes:
@@ -81,7 +82,8 @@ class Table(Generic[Row]):
         """Writes the row and returns its revision. With `revision`, raises PreconditionFailed unless the row is still
         at it.
         """
-        result = await self._client.put(self.key(name), self._encode(name, row), if_revision=revision, lease=lease)
+        condition: dict[str, Any] = {} if revision is None else {"if_revision": revision}
+        result = await self._client.put(self.key(name), self._encode(name, row), lease=lease, **condition)
         return result.revision or 0
 
     async def update(self, name: str, change: Callable[[Row], Row]) -> Row | None:

@@ -69,6 +69,7 @@ from kvfleet.deploy.remote_logs import LOG_REQUESTS_PREFIX
 from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.rows import hosts_table, validate_service_name
 from kvstore.client import AsyncClient, txn
+from kvstore.client._calls.levels import at_quorum
 from kvstore.errors import BadRequest, Forbidden, NotFound, PreconditionFailed
 
 _POLL_S: Final = 5.0
@@ -82,8 +83,8 @@ class Deployments:
     """
 
     def __init__(self, client: AsyncClient) -> None:
-        self._client = client
-        self._store = ReleaseStore(client)
+        self._client = at_quorum(client)
+        self._store = ReleaseStore(self._client)
 
     # -- code
 

@@ -44,6 +44,7 @@ from kvfleet.registry.rows import (
     validate_service_name,
 )
 from kvstore.client import AsyncClient, txn
+from kvstore.client._calls.levels import at_quorum
 from kvstore.client.tables import NotARow, Table
 from kvstore.errors import BadRequest, MembershipRefused, NotFound
 
@@ -612,7 +613,7 @@ async def find_statuses(client: AsyncClient) -> dict[str, HostStatus]:
     """
     table = statuses_table(client)
     statuses = {}
-    async for key, record in client.scan(prefix=STATUSES):
+    async for key, record in at_quorum(client).scan(prefix=STATUSES):
         with suppress(NotARow):
             entry = table.entry(key, record)
             statuses[entry.key] = entry.row
@@ -625,6 +626,7 @@ async def remove_host(client: AsyncClient, host: str) -> tuple[ServiceInstance, 
     MembershipRefused if the host's agent is alive, and NotFound if the host is unknown.
     """
     validate_host_name(host)
+    client = at_quorum(client)
     alive_key = hosts_table(client).key(host)
     writer = EventWriter(client, SERVICE_EVENTS, quiet=True)
     instances = instances_table(client)

@@ -274,7 +274,7 @@ class Target(Protocol):
 class SnapshotCalls(Calls):
     """Backups."""
 
-    async def backup(self, file: Target, *, level: LevelName = "quorum", timeout_s: Duration | None = None) -> int:
+    async def backup(self, file: Target, *, level: LevelName | None = None, timeout_s: Duration | None = None) -> int:
         """Writes a backup of the whole store to `file`, and returns its size in bytes. At level quorum it has every
         write that was acknowledged before; at level one, what the responding node has applied. `timeout_s`: how long an
         endpoint may take to respond; at least 30 s. A node that reports progress on its snapshot gets that time again.
@@ -288,6 +288,7 @@ class SnapshotCalls(Calls):
 
         self._reopen_if_forked()
         begin_s = max(self._timeout(timeout_s), _BEGIN_S_MIN)
+        level = self._level_or_default(level)
         request = Request("GET", "/v1/snapshot", query([("level", level)]), _BACKUP_HEADERS, body=None, write=False)
 
         async def download(attempt: Attempt) -> int:
@@ -303,7 +304,11 @@ class SnapshotCalls(Calls):
 
         with span(request.method, request.path):
             call = StreamCall(download, timeout_per_endpoint=True, waits_s=math.inf)
-            size: int = await self._failover.call(call, begin_s)
+            try:
+                size: int = await self._failover.call(call, begin_s)
+            except BadRequest as error:
+                self._explain_default_level(error, error.level)
+                raise
             return size
 
 

@@ -11,6 +11,7 @@ from urllib.parse import quote_from_bytes
 from kvstore import limits
 from kvstore.balancing import Balancer
 from kvstore.client import config
+from kvstore.client._calls.levels import HasDefaultLevel
 from kvstore.client._http.lineage import LastRestore
 from kvstore.client._http.stamps import StampedTransport
 from kvstore.client._retry.calls import Naming, automatic_naming
@@ -18,7 +19,7 @@ from kvstore.client._retry.choice import Choice
 from kvstore.client._retry.discovery import DiscoveringTransport, Members
 from kvstore.client._retry.failover import Failover
 from kvstore.client._retry.login import Login
-from kvstore.client.arguments import Duration, level_name, seconds
+from kvstore.client.arguments import Duration, LevelName, level_name, seconds
 from kvstore.client.batches import key_problem
 from kvstore.client.data import Data, as_bytes, maybe_bytes
 from kvstore.client.endpoints import DEFAULT_ENDPOINT, DEFAULT_PORT, parse_endpoints
@@ -76,7 +77,7 @@ def _percent_encoded(data: bytes) -> str:
 INHERITED: Final[list[object]] = []
 
 
-class Calls:
+class Calls(HasDefaultLevel):
     """Sends requests for the methods of its subclasses. AsyncClient describes the arguments."""
 
     _default_port: ClassVar[int] = DEFAULT_PORT
@@ -85,6 +86,7 @@ class Calls:
         self,
         endpoints: str | Sequence[str] | None = None,
         *,
+        level: LevelName = "quorum",
         timeout_s: Duration = 5.0,
         sessions: bool = True,
         stamps: bool = True,
@@ -99,6 +101,8 @@ class Calls:
         transport: Transport | None = None,
         pacing: Pacing | None = None,
     ) -> None:
+        self._set_default_level(level)
+
         uses_default_endpoint = False
         if endpoints is None:
             sources = config.environment(read_profile=None)
@@ -195,17 +199,29 @@ class Calls:
         level = level_name(level)
         naming = automatic_naming(level, sessions=self._use_sessions)
         hinted_key = key if level == "one" else b""
-        return await self._failover.send(request, self._timeout(timeout_s), naming, hinted_key)
+        try:
+            return await self._failover.send(request, self._timeout(timeout_s), naming, hinted_key)
+        except BadRequest as error:
+            self._explain_default_level(error, level)
+            raise
 
     async def _administer(self, request: Request, timeout_s: Duration | None) -> Reply:
         """Like `_write`, for a route whose names older clusters ignore (rule 10 of the retry loop)."""
         self._reopen_if_forked()
         naming = Naming.SESSION_IF_POSSIBLE if self._use_sessions else Naming.NONE
-        return await self._failover.send(request, self._timeout(timeout_s), if_unnamed=naming)
+        try:
+            return await self._failover.send(request, self._timeout(timeout_s), if_unnamed=naming)
+        except BadRequest as error:
+            self._explain_default_level(error, error.level)
+            raise
 
     async def _send(self, request: Request, timeout_s: Duration | None) -> Reply:
         self._reopen_if_forked()
-        return await self._failover.send(request, self._timeout(timeout_s))
+        try:
+            return await self._failover.send(request, self._timeout(timeout_s))
+        except BadRequest as error:
+            self._explain_default_level(error, error.level)
+            raise
 
     def _timeout(self, timeout_s: Duration | None) -> float:
         return self._timeout_s if timeout_s is None else seconds("timeout_s", timeout_s)

@@ -54,7 +54,7 @@ class TransactionCalls(Calls):
         then: Step | Sequence[Step] = (),
         otherwise: Step | Sequence[Step] = (),
         *,
-        level: LevelName = "quorum",
+        level: LevelName | None = None,
         idempotency_key: str | None = None,
         timeout_s: Duration | None = None,
     ) -> TxnResult:
@@ -68,6 +68,7 @@ class TransactionCalls(Calls):
         otherwise = list(otherwise) if isinstance(otherwise, Iterator) else otherwise
         compare = list(compare) if isinstance(compare, Iterator) else compare
 
+        level = self._level_or_default(level)
         body = txn.body(compare, then, otherwise)
         request = Request("POST", "/v1/txn", query([("level", level)]), JSON_BODY, body, write=True)
         reply = await self._write(request, level, idempotency_key, timeout_s)
@@ -80,7 +81,7 @@ class TransactionCalls(Calls):
         start: Data | None = None,
         end: Data | None = None,
         dry_run: bool = False,
-        level: LevelName = "quorum",
+        level: LevelName | None = None,
         idempotency_key: str | None = None,
         timeout_s: Duration | None = None,
     ) -> RangeDeleted:
@@ -91,6 +92,7 @@ class TransactionCalls(Calls):
         if all(bound is None for _, bound in range_bounds):
             raise InvalidArgument("give 'prefix', or 'start' and 'end'; an empty prefix deletes all keys")
 
+        level = self._level_or_default(level)
         parameters = query([*range_bounds, ("dry_run", "true" if dry_run else None), ("level", level)])
         request = Request("DELETE", "/v1/kv", parameters, JSON, body=None, write=not dry_run)
         if dry_run:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore import limits
 from kvstore.client import txn
+from kvstore.client._calls.levels import at_quorum
 from kvstore.client.data import printable
 from kvstore.client.retry import Pacing
 from kvstore.errors import ConnectionLost, DeadlineExceeded, KvError, Overloaded, PreconditionFailed
@@ -46,7 +47,7 @@ class Counters:
     """The increments of one client that are in progress, by key."""
 
     def __init__(self, client: "AsyncClient", pacing: Pacing) -> None:
-        self._client = client
+        self._client = at_quorum(client)
         self._pacing = pacing
         self._queues: dict[bytes, list[_Increment]] = {}
         self._tasks = Tasks("client counters")

@@ -17,7 +17,7 @@ LOGIN_PATH: Final = "/v1/auth/token"
 SESSIONS_PATH: Final = "/v1/sessions"
 _AUTH_PREFIX: Final = "/v1/auth/"
 
-_HOW_TO_AUTHENTICATE: Final = (
+HOW_TO_AUTHENTICATE: Final = (
     "A client takes user= and password=, or token=. Client.from_env() reads KV_USER, KV_PASSWORD, KV_TOKEN and all "
     "else that kv reads."
 )
@@ -321,7 +321,7 @@ def _problem(reply: Reply, *, read: bool) -> KvError:
         error.outcome = None  # a node takes a keepalive for a write, but it can be repeated like a read
     error.retry_after_s = _seconds(reply.headers.get("Retry-After"))
     if isinstance(error, Unauthenticated):
-        error.add_note(_HOW_TO_AUTHENTICATE)
+        error.add_note(HOW_TO_AUTHENTICATE)
     return error
 
 
