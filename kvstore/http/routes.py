@@ -127,6 +127,7 @@ class Route(NamedTuple):
         return path[len(prefix) : len(path) - len(suffix)] if brace else ""
 
 
+LEVEL_HEADER: Final = "KV-Level"  # no route takes it, but clients guess it
 ITEM_PATH: Final = "/v1/kv/{key}"
 
 # Keys first, because they are requested most.
@@ -261,8 +262,8 @@ def match_path(path: str) -> tuple[str, str]:
 
 
 def refused_headers(route: Route) -> tuple[str, ...]:
-    """The conditional headers that this route does not evaluate. It refuses them rather than ignore a condition."""
+    """The headers that this route does not evaluate. It refuses them rather than ignore a condition or a level."""
     heeded = {header.name for header in route.operation.headers}
     # A range or list has no entity tag, so If-None-Match on a read never matches and can be ignored.
     conditions = (hdrs.IF_MATCH,) if route.read else (hdrs.IF_MATCH, hdrs.IF_NONE_MATCH, hdrs.CONTENT_RANGE)
-    return tuple(name for name in conditions if name not in heeded)
+    return tuple(name for name in (*conditions, LEVEL_HEADER) if name not in heeded)

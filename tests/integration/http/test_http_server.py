@@ -278,6 +278,20 @@ async def test_unsupported_condition_is_refused(node: HttpFixture, method: str, 
     assert node.store.calls == []
 
 
+@pytest.mark.parametrize("route", ["PUT /v1/kv/a", "GET /v1/kv/a", "DELETE /v1/kv/a", "GET /v1/kv", "POST /v1/batch"])
+async def test_level_in_a_header_is_refused_with_the_place_for_it(node: HttpFixture, route: str) -> None:
+    refused = await node.request(*route.split(), "kv-level: all")
+
+    assert (refused.status, refused.json["code"]) == (400, "bad_request")
+    assert "?level=" in refused.json["detail"]
+    assert node.store.calls == []
+
+
+async def test_unknown_path_points_to_the_list_of_routes(node: HttpFixture) -> None:
+    assert "/docs" in (await node.request("GET", "/kv/a")).json["detail"]
+    assert (await node.request("GET", "/docs")).status == 200
+
+
 async def test_level_timeout_and_min_revision_are_passed_to_the_store(node: HttpFixture) -> None:
     conn = await node.connect()
     await conn.request("PUT", "/v1/kv/a?level=all&timeout_ms=1500", body=b"1")

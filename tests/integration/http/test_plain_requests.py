@@ -109,6 +109,7 @@ UNUSUAL_REQUESTS = [
     ("a length with a sign", PUT + HOST_HEADERS + BODY.replace(b"1", b"+1"), 400),
     ("two lengths that are the same", PUT + HOST_HEADERS + b"Content-Length: 1\r\n" + BODY, 400),
     ("a part of a value", PUT + HOST_HEADERS + b"Content-Range: bytes 0-0/9\r\n" + BODY, 400),
+    ("a level in a header", PUT + HOST_HEADERS + b"KV-Level: all\r\n" + BODY, 400),
     ("a raw byte in a path", GET.replace(b"/k", b"/\xc3\xa9") + HOST_HEADERS + b"\r\n", 400),
     ("a place elsewhere", GET.replace(b"/v1", b"http://y:1/v1") + HOST_HEADERS + b"\r\n", 200),
     ("no place", GET.replace(b"/v1", b"http:///v1") + HOST_HEADERS + b"\r\n", 400),
