@@ -20,6 +20,7 @@ from kvstore.errors import (
     MembersUnreachable,
     NoQuorum,
     PreconditionFailed,
+    Unauthenticated,
 )
 
 
@@ -58,6 +59,7 @@ MEANINGS: Final[dict[Exit, str]] = {
 
 _UNKNOWN = "The write may have taken effect, or may still"
 _NOT_APPLIED = "Nothing was applied."
+_LOGIN = "Log in with --user NAME and KV_PASSWORD or the prompt, or with a token in KV_TOKEN."
 _WRITE: Final = "kv_write"
 # What shows whether a command took effect, by its path or else by its group.
 _CHECKS: Final = {
@@ -79,6 +81,8 @@ def exit_code(error: KvError | LocalError) -> int:
 
 def explain(error: KvError | LocalError) -> str:
     """A message for people, without the program's name before it."""
+    if isinstance(error, Unauthenticated):
+        return _explain_login(error)
     return " ".join([_explain(error), *notes(error)])
 
 
@@ -119,6 +123,15 @@ def _explain(error: KvError | LocalError) -> str:
     if isinstance(error, LocalError):
         return str(error)
     return f"{_sentence(error.detail)} {_outcome(error)}".rstrip()
+
+
+def _explain_login(error: Unauthenticated) -> str:
+    """The options of `kv` replace the node's advice on a header, and the client's on its arguments."""
+    from kvstore.client._retry.attempt import HOW_TO_AUTHENTICATE
+
+    fact, _, _ = error.detail.partition("; send a token")
+    other_notes = [note for note in notes(error) if note != HOW_TO_AUTHENTICATE]
+    return " ".join(filter(None, [_sentence(fact), _outcome(error), _LOGIN, *other_notes]))
 
 
 def _outcome(error: KvError) -> str:

@@ -47,9 +47,12 @@ What must fit together:
 ## For clients
 
 The table `[client]` of the file that `KV_CONFIG` names is a profile: every other command of `kv` reads it, and so does
-`Client.from_env()`. Its keys are `endpoints` (a list), `timeout` in seconds, `output`, `cacert`, `cert`, `key`, and
-either `user` with `password_file` or `password`, or `token_file` or `token`. A relative path starts at the profile's
-folder; a file that exists only in the working directory is found there.
+`Client.from_env()`. Its keys are `endpoints` (a list), `timeout` in seconds, `level`, `output`, `cacert`, `cert`,
+`key`, and either `user` with `password_file` or `password`, or `token_file` or `token`. A relative path starts at the
+profile's folder; a file that exists only in the working directory is found there.
+
+`level` and `KV_LEVEL` apply only to `kv put`, `kv get` and `kv delete`, unless `--level` or the level of `kv shell` is
+set. Other commands and Python programs ignore them.
 
 ```toml
 [client]

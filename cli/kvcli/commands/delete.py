@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from kvcli import output
-from kvcli.connection.once import idempotent, write_options
+from kvcli.connection.level import level_refusal
+from kvcli.connection.once import idempotent, revision_condition, write_options
 from kvcli.exit_codes import Exit
 from kvcli.help import completing
 from kvcli.help.pages import command
@@ -64,7 +65,8 @@ def delete(
 
     With --prefix, or --start and --end, delete the strings of a range at one revision and print their number: by
     default at most 10,000. With --all-types, delete any number of keys of every type, a few hundred at a time; that is
-    not atomic, and can be repeated after an interruption. On a terminal, deleting all keys needs confirmation.
+    not atomic, and can be repeated after an interruption. On a terminal, deleting all keys needs confirmation. A
+    script gets only a warning, so write "${PREFIX:?}", which stops it if the variable is empty.
 
     Levels, receipts and idempotency keys work as in 'kv put'.
     """
@@ -78,12 +80,13 @@ def delete(
         raise click.UsageError("--prefix cannot be combined with --start or --end.")
     if level == "one" and (is_range or if_revision is not None):
         raise click.UsageError(
-            "--level one supports neither conditions nor ranges: the node may not have the current keys."
+            level_refusal("--level one supports neither conditions nor ranges: the node may not have the current keys.")
         )
     if is_range and if_revision is not None:
         raise click.UsageError("--if-revision requires a single key.")
     if all_types and (level == "one" or if_revision is not None or idempotency_key is not None):
-        raise click.UsageError("--all-types cannot be combined with --level one, --if-revision or --idempotency-key.")
+        message = "--all-types cannot be combined with --level one, --if-revision or --idempotency-key."
+        raise click.UsageError(level_refusal(message) if level == "one" else message)
 
     if key is not None:
         target = key_bytes(key)
@@ -92,10 +95,13 @@ def delete(
         return _delete_string(target, level, if_revision, idempotency_key, missing_ok)
 
     deletes_everything = not (prefix or start or end) and not dry_run
-    must_ask = deletes_everything and not yes and sys.stdin.isatty()
-    if must_ask and not _confirmed(all_types):
-        output.message("nothing was deleted.")
-        return Exit.REFUSED
+    if deletes_everything and not yes:
+        if not sys.stdin.isatty():
+            # Released scripts rely on this, so it is not refused.
+            output.warn("the range is all keys. If that is meant, pass --yes; if not, look for an empty variable.")
+        elif not _confirmed(all_types):
+            output.message("nothing was deleted.")
+            return Exit.REFUSED
 
     bounds = _Range(*(None if bound is None else key_bytes(bound) for bound in (prefix, start, end)))
     if all_types:
@@ -114,7 +120,7 @@ def _delete_string(
 
     async def remove(client: "AsyncClient", name: str | None) -> "WriteResult | None":
         try:
-            return await client.delete(key, level=level, if_revision=if_revision, idempotency_key=name)
+            return await client.delete(key, level=level, idempotency_key=name, **revision_condition(if_revision))
         except (NotFound, PreconditionFailed) as error:
             if isinstance(error, PreconditionFailed) and error.revision != 0:
                 raise  # the key exists

@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING
 import click
 
 from kvcli import output
+from kvcli.connection.level import level_option, level_refusal
 from kvcli.exit_codes import Exit
 from kvcli.help import completing
-from kvcli.help.pages import Choice, command
+from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode, printable
 from kvstore import limits
@@ -25,9 +26,7 @@ _COLUMNS = ["key", "create_revision", "mod_revision", "version", "bytes", "value
 
 @command(short_help="Read a value, or list keys by prefix.")
 @click.argument("key", shell_complete=completing.keys)
-@click.option(
-    "--level", type=Choice(["one", "quorum", "all"]), default="quorum", show_default=True, help="Consistency level."
-)
+@level_option
 @click.option(
     "--max-staleness-ms",
     type=click.IntRange(0, limits.TIMEOUT_MS_MAX),
@@ -84,13 +83,15 @@ def get(
     if count_only and (limit is not None or keys_only):
         raise click.UsageError("--count-only cannot be combined with --limit or --keys-only.")
     if prefix and asks_for_freshness:
-        raise click.UsageError("--level all, --max-staleness-ms and --min-revision cannot be combined with --prefix.")
+        message = "--level all, --max-staleness-ms and --min-revision cannot be combined with --prefix."
+        raise click.UsageError(level_refusal(message) if level == "all" else message)
     if max_staleness_ms is not None and level != "one":
-        raise click.UsageError("--max-staleness-ms requires --level one; the other levels are never stale.")
-    if past and asks_for_freshness:
         raise click.UsageError(
-            "--revision and --at cannot be combined with --level all, --max-staleness-ms or --min-revision."
+            level_refusal("--max-staleness-ms requires --level one; the other levels are never stale.")
         )
+    if past and asks_for_freshness:
+        message = "--revision and --at cannot be combined with --level all, --max-staleness-ms or --min-revision."
+        raise click.UsageError(level_refusal(message) if level == "all" else message)
     if at is not None and revision is not None:
         raise click.UsageError("--at and --revision cannot be combined.")
 
@@ -146,7 +147,7 @@ async def _show_other_type(
         output.message(f"'{label}' is a {info.type}, which has no history. Use 'kv snapshot get'.")
         return Exit.ABSENT
     if level == "all":
-        output.message(f"'{label}' is a {info.type}, which is read at level one or quorum.")
+        output.message(level_refusal(f"'{label}' is a {info.type}, which is read at level one or quorum."))
         return Exit.INVALID
     await typed.contents(info)
     return Exit.OK

@@ -7,8 +7,8 @@ from typing import Any, TypeVar
 
 import click
 
+from kvcli.connection.level import level_option
 from kvcli.exit_codes import has_unknown_outcome, of_write
-from kvcli.help.pages import Choice
 from kvstore.errors import CannotConnect, KvError, LocalError
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -28,16 +28,15 @@ def write_options(command: F) -> F:
             metavar="N",
             help="Only if the key was last changed at revision N.",
         ),
-        click.option(
-            "--level",
-            type=Choice(["one", "quorum", "all"]),
-            default="quorum",
-            show_default=True,
-            help="Consistency level.",
-        ),
+        level_option,
     ):
         command = option(command)
     return command
+
+
+def revision_condition(if_revision: int | None) -> dict[str, Any]:
+    """The client's argument for `--if-revision`. None would warn in a shell that has written at level one."""
+    return {} if if_revision is None else {"if_revision": if_revision}
 
 
 @contextmanager

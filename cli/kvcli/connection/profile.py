@@ -37,6 +37,18 @@ def identity(flags: Mapping[str, str]) -> dict[str, str]:
     return {name: setting.text for name, setting in config.identity([flags_and_variables, *other_sources]).items()}
 
 
+def variables_that_set(*names: str) -> list[str]:
+    """The variables through which any of the settings `names` is set, directly or not."""
+    from kvstore.client import config
+
+    variables = [f"KV_{name.upper()}" for name in names if name in config.variables()]
+    if (url := os.environ.get("KV_URL", "").strip()) and config.url(url).keys() & names:
+        variables.append("KV_URL")
+    if (path := os.environ.get("KV_CONFIG")) and _read(path).keys() & names:
+        variables.append(f"KV_CONFIG (the profile {path})")
+    return variables
+
+
 def _sources() -> "list[Source]":
     from kvstore.client import config
 

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from kvcli.connection import profile
 from kvcli.connection.credentials import Credentials, Identity
 from kvcli.output import Mode
 
@@ -69,7 +70,9 @@ class Settings:
         """Raises click.UsageError if certificates are configured but an endpoint does not use TLS."""
         plaintext = [endpoint for endpoint in self.endpoints if endpoint.startswith("http:")]
         if self.tls is not None and plaintext:
+            variables = profile.variables_that_set("cacert", "cert", "key")
+            remedy = f"unset {' and '.join(variables)}" if variables else "omit --cacert, --cert and --key"
             raise click.UsageError(
                 f"Certificates are configured, but {plaintext[0]} is not TLS. Use https:// in --endpoints or "
-                "KV_ENDPOINTS, or unset KV_CACERT, KV_CERT and KV_KEY."
+                f"KV_ENDPOINTS, or {remedy}."
             )

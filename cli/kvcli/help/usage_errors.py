@@ -91,7 +91,12 @@ OPTIONS_ELSEWHERE: Final[dict[str, tuple[str, ...]]] = {
     "--format": ("-o",),
     "--write-out": ("-o",),
     "-w": ("--watch", "-o"),
-    "--all": ("--prefix ''",),
+    "--all": ("--prefix ''", "--level all"),
+    "--one": ("--level one",),
+    "--quorum": ("--level quorum",),
+    "--stale": ("--level one",),
+    "--consistent": ("--level quorum",),
+    "-l": ("--level",),
     "--from-key": ("--start",),
     "--recurse": ("--prefix",),
     "--recursive": ("--prefix",),
@@ -157,11 +162,12 @@ def suggest_command(name: str, known: Collection[str]) -> str:
     return did_you_mean(name, known)
 
 
-def suggest_option(name: str, known: Collection[str]) -> str:
-    """Like `did_you_mean`, for an option."""
-    for option in OPTIONS_ELSEWHERE.get(name, ()):
-        if option.split()[0] in known:
-            return f" Did you mean {option!r}?"
+def suggest_option(name: str, known: Collection[str], levels: Collection[str] = ()) -> str:
+    """Like `did_you_mean`, for an option. `levels` are the values that --level takes."""
+    for equivalent in OPTIONS_ELSEWHERE.get(name, ()):
+        option, _, value = equivalent.partition(" ")
+        if option in known and (option != "--level" or value in ("", *levels)):
+            return f" Did you mean {equivalent!r}?"
     if not name.startswith("--"):
         return ""
 
@@ -249,7 +255,7 @@ def _unknown_option_message(name: str, ctx: click.Context, *, suggest: bool = Tr
 
     `suggest` is false if `name` is only the start of a word that may be a value, as -o is of -oh-my-secret.
     """
-    suggestion = suggest_option(name, _options(ctx)) if suggest else ""
+    suggestion = suggest_option(name, _options(ctx), _levels(ctx)) if suggest else ""
     known_elsewhere = bool(suggestion) and name in OPTIONS_ELSEWHERE
 
     # The word may be a secret value: private keys begin with dashes, and so may passwords.
@@ -280,6 +286,11 @@ def _trailing(ctx: click.Context) -> str:
 def _options(ctx: click.Context) -> list[str]:
     params = [param for param in ctx.command.get_params(ctx) if isinstance(param, click.Option)]
     return [name for param in params for name in param.opts]
+
+
+def _levels(ctx: click.Context) -> list[str]:
+    kinds = [param.type for param in ctx.command.get_params(ctx) if param.name == "level"]
+    return [level for kind in kinds if isinstance(kind, click.Choice) for level in kind.choices]
 
 
 def _arguments(ctx: click.Context) -> list[str]:

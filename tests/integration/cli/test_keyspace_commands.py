@@ -258,6 +258,13 @@ async def test_delete_reports_skipped_types_and_all_types_flag_deletes_them(
     assert contents(store.machine) == {}
 
 
+@pytest.mark.parametrize("everything", ["'' --prefix", "--prefix ''", "--start ''"])
+async def test_script_that_deletes_all_keys_without_yes_is_served_with_a_warning(kv, everything: str) -> None:
+    out, err = await kv(f"delete {everything} --all-types")
+    assert out == f"{len(KEYS)} keys removed\n"
+    assert err.startswith("kv: warning: the range is all keys. If that is meant, pass --yes")
+
+
 async def test_du_shows_databases_prefixes_and_the_largest_keys(kv, store: MemoryStore) -> None:
     fill(store, KeyPart(b"__db1__:celery:queue", "list", [bytes(1 << 20)]))
     rows = [line.split() for line in (await kv("du --limit 1")).out.splitlines()]

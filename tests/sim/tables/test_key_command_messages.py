@@ -1,13 +1,13 @@
-"""What the commands for keys report when they stop early, or choose a revision."""
+"""What the commands for keys report when they are refused, stop early, or choose a revision."""
 
-from unittest.mock import patch
+from unittest.mock import call, patch
 
 import pytest
 
 from kvcli.exit_codes import Exit
 from kvstore.client import AsyncClient
 from kvstore.errors import NoQuorum
-from tests.support.table_store import TableStore
+from tests.support.table_store import PASSWORD, TableStore
 
 
 @pytest.mark.parametrize(
@@ -22,6 +22,20 @@ def test_delete_of_a_range_reports_what_is_left(second_batch, exit_code, message
     assert finished.exit_code == exit_code
     assert message in finished.messages
     assert "retried" not in finished.messages
+
+
+def test_command_without_credentials_names_the_options_of_kv_and_they_work():
+    with TableStore() as store:
+        store.run(call.enable_auth(PASSWORD))
+        refused = store.run("kv put a 1")
+        served = store.run(f"kv put a 1 --user root --password-file - <<< {PASSWORD}")
+
+    assert refused.exit_code == Exit.NOT_ALLOWED
+    assert refused.messages == (
+        "kv: auth is enabled and the request has no credentials. Nothing was applied. "
+        "Log in with --user NAME and KV_PASSWORD or the prompt, or with a token in KV_TOKEN.\n"
+    )
+    assert served.exit_code == Exit.OK
 
 
 def test_read_at_a_time_names_its_revision():

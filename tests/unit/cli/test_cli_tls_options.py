@@ -89,8 +89,34 @@ def test_with_certificates_the_default_endpoint_is_tls_and_a_plain_one_is_refuse
     assert resolved_settings("--cacert", "ca").endpoints == ("https://127.0.0.1:8480",)
     resolved_settings("--cacert", "ca").check()
     resolved_settings().check()
-    with pytest.raises(click.UsageError, match="http://a:1 is not TLS. Use https://"):
+    with pytest.raises(click.UsageError, match="http://a:1 is not TLS. Use https://.*, or omit --cacert"):
         resolved_settings("--cacert", "ca", "--endpoints", "a:1").check()
+
+
+@pytest.mark.parametrize(
+    ("variables", "remedy"),
+    [
+        ({"KV_CACERT": "ca"}, "unset KV_CACERT."),
+        ({"KV_CONFIG": "hosts.toml"}, "unset KV_CONFIG (the profile hosts.toml)."),
+        ({"KV_URL": "kvs://b?cacert=ca"}, "unset KV_URL."),
+        ({"KV_CACERT": "ca", "KV_CONFIG": "hosts.toml"}, "unset KV_CACERT and KV_CONFIG (the profile hosts.toml)."),
+    ],
+)
+def test_refusal_of_a_plain_endpoint_names_what_configures_the_certificates(
+    variables: dict[str, str], remedy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("hosts.toml").write_text('[client]\nendpoints = ["https://b:1"]\ncacert = "ca.pem"\n')
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+
+    with pytest.raises(click.UsageError) as raised:
+        resolved_settings("--endpoints", "a:1").check()
+    assert raised.value.message.endswith(remedy)
+
+    for name in variables:
+        monkeypatch.delenv(name)
+    resolved_settings("--endpoints", "a:1").check()
 
 
 @pytest.mark.parametrize("option", ["--cert", "--key"])

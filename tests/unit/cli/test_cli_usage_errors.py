@@ -69,6 +69,26 @@ def test_shell_errors_name_help_in_shell_syntax(line: str, typed: str, capsys: C
     assert "Try 'kv" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("line", "suggestion"),
+    [
+        ("put a 1 --all", "'--level all'"),
+        ("put a 4 -l all", "'--level'"),
+        ("put a 1 --one", "'--level one'"),
+        ("get a --stale", "'--level one'"),
+        ("txn --all", "'--level all'"),
+    ],
+)
+def test_guessed_option_for_a_level_gets_the_real_one(line: str, suggestion: str, capsys: Captured) -> None:
+    assert main.run(line.split()) == Exit.USAGE
+    assert capsys.readouterr().err.endswith(f"Did you mean {suggestion}?\n")
+
+
+def test_level_that_the_command_lacks_is_not_suggested(capsys: Captured) -> None:
+    assert main.run(["txn", "--stale"]) == Exit.USAGE
+    assert "--level" not in capsys.readouterr().err
+
+
 PRIVATE_KEY = "-----BEGIN PRIVATE KEY-----\nMIGHunter2\n-----END PRIVATE KEY-----"
 
 
