@@ -169,7 +169,7 @@ ENABLE_AUTH: Final = _change_route(EnableBody)
 
 
 async def enable_auth(services: Services, request: Request, raw_key: str, query: str) -> Answer:
-    """Enable auth. Body: {"password"} of root, or {} if root has one. From then on every request needs credentials."""
+    """Enable auth, with a `password` for root unless it has one. From then on every request needs credentials."""
     timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, EnableBody, timeout_s=timeout_s)
     record = await new_record(services, request, ROOT, body.password)
@@ -190,7 +190,7 @@ ROTATE_KEYS: Final = _change_route(KeysBody)
 
 
 async def rotate_keys(services: Services, request: Request, raw_key: str, query: str) -> Answer:
-    """Sign tokens with a new key. Body: {"forget"}: true invalidates all earlier tokens."""
+    """Sign tokens with a new key. `forget` invalidates all earlier tokens."""
     timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, KeysBody, timeout_s=timeout_s)
     return await changed(services, request, KEY_ADD, (signing_key(), int(body.forget)), timeout_s - took_s)
@@ -205,7 +205,7 @@ GET_TOKEN: Final = Operation(
 
 
 async def get_token(services: Services, request: Request, raw_key: str, query: str) -> Answer:
-    """A token for a user and a password. Body: {"user", "password"}."""
+    """A token for a user and a password."""
     timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, LoginBody, timeout_s=timeout_s)
     token, expires_s = await services.gate.login(
@@ -443,7 +443,7 @@ ADD_USER: Final = _change_route(NewUserBody)
 
 
 async def add_user(services: Services, request: Request, raw_key: str, query: str) -> Answer:
-    """A new user, without permissions. Body: {"name", "password"}."""
+    """A new user, without permissions."""
     timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, NewUserBody, timeout_s=timeout_s)
     record = await new_record(services, request, check_name(body.name, "user"), body.password)
@@ -495,7 +495,7 @@ GRANT_ROLE_TO_USER: Final = _change_route(RoleNameBody, _USER)
 
 
 async def grant_role_to_user(services: Services, request: Request, raw_key: str, query: str) -> Answer:
-    """Give a user a role. Body: {"role"}."""
+    """Give a user a role."""
     return await _change_role_of_user(services, request, raw_key, query, USER_GRANT)
 
 
@@ -503,7 +503,7 @@ REVOKE_ROLE_OF_USER: Final = _change_route(RoleNameBody, _USER)
 
 
 async def revoke_role_of_user(services: Services, request: Request, raw_key: str, query: str) -> Answer:
-    """Take a role from a user. Body: {"role"}."""
+    """Take a role from a user."""
     return await _change_role_of_user(services, request, raw_key, query, USER_REVOKE)
 
 
@@ -544,7 +544,7 @@ ADD_ROLE: Final = _change_route(NewRoleBody)
 
 
 async def add_role(services: Services, request: Request, raw_key: str, query: str) -> Answer:
-    """A new role, without permissions. Body: {"name"}."""
+    """A new role, without permissions."""
     timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, NewRoleBody, timeout_s=timeout_s)
     return await changed(services, request, ROLE_ADD, (check_name(body.name, "role"),), timeout_s - took_s)

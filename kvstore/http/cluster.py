@@ -83,7 +83,7 @@ ADD_MEMBER: Final = Operation(
 
 
 async def add_member(services: Services, request: Request, raw_key: str, query: str) -> Answer:
-    """Add a member, as a learner that is promoted once it has caught up. Body: {"name", "peer"}."""
+    """Add a member, as a learner that is promoted once it has caught up."""
     timeout_s = parse.timeout_option(query)
     body, _ = await read_body_as(services, request, NewMember)
     try:
@@ -122,7 +122,7 @@ TRANSFER_LEADER: Final = Operation(
 
 
 async def transfer_leader(services: Services, request: Request, raw_key: str, query: str) -> Answer:
-    """Transfer leadership. Body: {"name"}, or {} for the most current voter."""
+    """Transfer leadership to `name`, or without it to the most current voter."""
     timeout_s = parse.timeout_option(query)
     body, _ = await read_body_as(services, request, NewLeader)
     return _cluster_answer(request, await services.store.transfer_leader(body.name, timeout_s=timeout_s))

@@ -111,7 +111,7 @@ GRANT: Final = Operation(
 
 
 async def grant(services: Services, request: Request, raw_key: str, query: str) -> Answer:
-    """A new lease. Body: {"ttl_seconds"}. It ends with its keys unless it is kept alive that often."""
+    """A new lease. It ends with its keys unless it is kept alive within `ttl_seconds`."""
     timeout_s = parse.timeout_option(query)
     idempotency_token = idempotency_token_of(request)
     body, took_s = await read_body_as(services, request, GrantBody, timeout_s=timeout_s)
@@ -229,7 +229,7 @@ KEEP_MANY_ALIVE: Final = Operation(
 
 
 async def keep_many_alive(services: Services, request: Request, raw_key: str, query: str) -> Answer:
-    """Renews many leases at once. Body: {"ids"}, or a stream of such lines."""
+    """Renews many leases at once. The body may also be a stream of such lines."""
     timeout_s = parse.timeout_option(query)
     if media_type(request) == NDJSON:
         headers = content_type(NDJSON) + NO_PROXY_BUFFERING + stamp_header(services)

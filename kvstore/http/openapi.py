@@ -464,7 +464,8 @@ def _row(route: Route) -> tuple[str, str, str, str]:
 
 def _inputs(operation: Operation) -> list[str]:
     """What a route takes: its query parameters, headers and body."""
-    query = [f"`{parameter.name}`" for parameter in operation.query.parameters]
+    # The page names `timeout_ms` once, above the table.
+    query = [f"`{parameter.name}`" for parameter in operation.query.parameters if parameter.name != "timeout_ms"]
     headers = [f"`{header.name}`" for header in operation.headers]
     if _WRITE_HEADERS.issubset(headers):
         headers = [*(name for name in headers if name not in _WRITE_HEADERS), "write headers"]

@@ -146,7 +146,7 @@ ROUTES: Final = (
     Route("GET", "/v1/usage", keyspace.get_usage, on_range(READ), keyspace.GET_USAGE),
     Route("GET", "/v1/revision", txn.revision_at, KNOWN, txn.REVISION_AT),
     Route("POST", "/v1/compact", txn.compact, anywhere(ADMIN), txn.COMPACT),
-    Route("GET", "/v1/watch", watch.get_watch, Permission(WATCH, "range", "consume is enough"), watch.GET_WATCH),
+    Route("GET", "/v1/watch", watch.get_watch, Permission(WATCH, "range", "or consume on it"), watch.GET_WATCH),
     Route("GET", "/v1/streams", streams.get_streams, on_range(READ), streams.GET_STREAMS),
     Route("POST", "/v1/streams/{stream}/groups", streams.add_group, _CREATE_GROUP, streams.ADD_GROUP),
     Route("PUT", "/v1/streams/{stream}/groups", streams.move_group, GROUP, streams.MOVE_GROUP),

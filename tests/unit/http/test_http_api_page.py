@@ -8,6 +8,7 @@ import pytest
 from kvstore import limits
 from kvstore.errors import Divergence, KvError, Unavailable, _class_tree
 from kvstore.http import batch, openapi
+from kvstore.http.parse import TIMEOUT_MS
 from kvstore.http.routes import ROUTES
 from kvstore.model.settings import IDEMPOTENCY_WINDOW_MS, SESSION_ANSWERS_MAX, SESSION_WINDOW_MS, default_settings
 from tests.support.commands import ROOT
@@ -19,6 +20,16 @@ def test_route_table_is_up_to_date() -> None:
     assert openapi.with_current_table(PAGE) == PAGE, "run `make generate`"
     for route in ROUTES:
         assert f"| `{'GET' if route.method == 'HEAD' else route.method} {route.path}` |" in PAGE
+
+
+def test_calls_without_a_timeout_are_named() -> None:
+    (sentence,) = re.findall(r"(?m)^Every call under `/v1/` takes `timeout_ms`, except (.*)", PAGE)
+    without_timeout = {
+        route.path.partition("/{")[0]
+        for route in ROUTES
+        if route.path.startswith("/v1/") and TIMEOUT_MS not in route.operation.query.parameters
+    }
+    assert set(re.findall(r"`(/v1/.*?)`", sentence)) == without_timeout
 
 
 def test_a_page_without_a_place_for_the_table_is_refused() -> None:
