@@ -120,18 +120,16 @@ setup_venv() {
     say "Installed in $((SECONDS - started)) s."
 }
 
-# For the scripts that act on an existing cluster: unless the caller names a directory, use the cluster of quickstart.sh
-# if there is no other. Takes the script's arguments.
-find_cluster() {
-    case " ${*-}" in *" --dir"*) return 0 ;; esac
-    local directory="${KV_CLUSTER_DIR:-kv-cluster}"
-    if [ ! -e kv-quickstart/cluster.json ] || [ "$directory" -ef kv-quickstart ]; then
-        return 0
-    elif [ -n "${KV_CLUSTER_DIR:-}" ] || [ -e kv-cluster/cluster.json ]; then
+# Runs `kv cluster` with these arguments, in place of the script.
+run_kv_cluster() {
+    local directory="${KV_CLUSTER_DIR:-kv-cluster}" activate="$KV_VENV/bin/activate"
+    if [[ " $*" != *" --dir"* && -e kv-quickstart/cluster.json && -e $directory/cluster.json ]] &&
+        [ ! "$directory" -ef kv-quickstart ]; then
         say "Using the cluster in '$directory'. For the one that quickstart.sh started, add --dir kv-quickstart."
-    else
-        export KV_CLUSTER_DIR=kv-quickstart
     fi
+    # The messages of kv name commands of kv.
+    command -v kv >/dev/null || say "To run kv in this shell: . $(printf %q "${activate#"$PWD"/}")"
+    exec "$KV_VENV/bin/kv" cluster "$@"
 }
 
 if [ "${BASH_SOURCE[0]}" = "$0" ]; then

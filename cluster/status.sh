@@ -3,5 +3,4 @@
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
 setup_venv run
-find_cluster ${1+"$@"}
-exec "$KV_VENV/bin/kv" cluster status ${1+"$@"}
+run_kv_cluster status ${1+"$@"}

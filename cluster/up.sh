@@ -3,5 +3,4 @@
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
 setup_venv run
-[ $# -gt 0 ] || find_cluster # options describe a new cluster
-exec "$KV_VENV/bin/kv" cluster up ${1+"$@"}
+run_kv_cluster up ${1+"$@"}

@@ -82,6 +82,12 @@ def output_mode() -> Mode:
     return mode or Mode.SIMPLE
 
 
+def output_flag() -> Mode | None:
+    """The output mode, if a flag chooses one."""
+    mode: Mode | None = click.get_current_context().meta.get(_META + "output")
+    return mode
+
+
 def given_endpoints() -> tuple[str, ...]:
     """The endpoints that a flag or the environment names; none if it would be the default."""
     return settings().endpoints if _is_set("endpoints") else ()

@@ -1,22 +1,27 @@
-"""The lifecycle of a cluster directory: creation with its ports, later starts, and removal."""
+"""The lifecycle of a cluster directory: creation with its ports, later starts, changes of its nodes, and removal."""
 
 import hashlib
 import os
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from kvcluster.advice import advise, cluster_command
 from kvcluster.supervisor import NO_ENV, PROGRAM, START_TIMEOUT_S, Cluster, NodeExited, Progress
 from kvcluster.topology import (
     CLIENT_CERT_NAME,
     CONTROL_SOCKET_NAME,
     FILE_NAME,
+    PROXIES_PROCESS,
+    TLS_DIR_NAME,
     BadClusterDirectory,
     Certificates,
+    NodeSpec,
     Topology,
+    free_ports,
     lock_directory,
     port_is_free,
 )
@@ -25,6 +30,8 @@ from kvstore.util import secret_files
 
 NODES_DEFAULT: Final = 3
 _START_ATTEMPTS: Final = 3
+# A node's folder has its name, and on the command line 'leader' stands for the current leader.
+_RESERVED_NAMES: Final = (FILE_NAME, PROXIES_PROCESS, TLS_DIR_NAME, "leader")
 
 
 def bring_up(
@@ -70,6 +77,48 @@ def bring_up(
             _delete_homes(cluster.topology)
         else:
             return cluster
+
+
+def add_node(cluster: Cluster, candidates: Iterable[str]) -> str:
+    """Enter a node in the directory, with the same listeners as the others, and return its name: the first of
+    `candidates` that no node has. It is neither started nor made a member. Raises BadClusterDirectory, CertError.
+    """
+    directory = cluster.topology.directory
+    with lock_directory(directory):
+        topology = Topology.load(directory)
+        name = next((candidate for candidate in candidates if candidate not in topology.names), None)
+        if name is None or name in _RESERVED_NAMES:
+            raise BadClusterDirectory(f"that name is taken in {directory}; choose another")
+        if topology.has_data(name) or topology.home(name).is_file():
+            raise BadClusterDirectory(f"{directory} holds {name}, which is not one of its nodes; move it away first")
+
+        model = topology.nodes[0]
+        node = replace(model.with_ports(dict(zip(model.ports, free_ports(len(model.ports)), strict=True))), name=name)
+        digests = topology.certificate_digests + _make_node_certificate(node)
+        secret_files.mark_secret(topology.home(name))
+        nodes = sorted((*topology.nodes, node), key=lambda spec: (len(spec.name), spec.name))  # n9 before n10
+        cluster.topology = replace(topology, nodes=tuple(nodes), certificate_digests=digests)
+        cluster.topology.save()
+    return name
+
+
+def delete_node(cluster: Cluster, name: str) -> None:
+    """Stop a node, delete the files that were made for it, and take it out of the directory."""
+    cluster.stop(name)
+    directory = cluster.topology.directory
+    with lock_directory(directory):
+        topology = Topology.load(directory)
+        _delete_process_files(topology, name)
+
+        digests = list(topology.certificate_digests)
+        for path in topology.tls.node(name) if topology.tls else ():
+            if path.exists() and (digest := _digest(path)) in digests:
+                path.unlink()
+                digests.remove(digest)
+
+        nodes = tuple(node for node in topology.nodes if node.name != name)
+        cluster.topology = replace(topology, nodes=nodes, certificate_digests=tuple(digests))
+        cluster.topology.save()  # last, so that an interrupted removal can be repeated
 
 
 def purge(cluster: Cluster) -> bool:
@@ -154,8 +203,13 @@ def _check_has_features(
 ) -> None:
     """Raise BadClusterDirectory unless the existing cluster has the requested size, proxies, listeners and TLS."""
     size = len(topology.nodes)
-    if nodes not in (None, size):
-        raise BadClusterDirectory(f"{directory} holds a cluster of size {size}, not {nodes}")
+    if nodes is not None and nodes != size:
+        error = BadClusterDirectory(f"{directory} holds a cluster of size {size}, not {nodes}")
+        if topology.links:
+            raise error
+        if nodes > size:
+            raise advise(error, "to grow it", *[cluster_command(directory, "add")] * (nodes - size))
+        raise advise(error, f"to shrink it: {cluster_command(directory, 'remove', topology.names[-1])}")
     if proxy and size > 1 and not topology.links:
         raise BadClusterDirectory(f"{directory} holds a cluster without link proxies; they cannot be added later")
 
@@ -175,6 +229,17 @@ def _make_certificates(tls: Certificates, names: list[str]) -> None:
     for name in names:
         authority.make_node(tls.directory, name)
     authority.make_client(tls.directory, CLIENT_CERT_NAME)
+
+
+def _make_node_certificate(node: NodeSpec) -> tuple[str, ...]:
+    """Issue the certificate of a node that uses TLS, and return the digests of the new files.
+
+    An existing certificate is kept and used: it is the user's own, or that of an earlier node with this name.
+    """
+    if node.tls is None or all(path.exists() for path in node.tls.node(node.name)):
+        return ()
+    authority.make_node(node.tls.directory, node.name)
+    return tuple(map(_digest, node.tls.node(node.name)))
 
 
 def _digest(path: Path) -> str:
@@ -201,15 +266,19 @@ def _port_taken_by_other_program(cluster: Cluster, name: str) -> int | None:
     return next((port for port in cluster.topology.ports(name) if not port_is_free(port)), None)
 
 
+def _delete_process_files(topology: Topology, name: str) -> None:
+    shutil.rmtree(topology.data_dir(name), ignore_errors=True)
+    topology.log_path(name).unlink(missing_ok=True)
+    (topology.home(name) / CONTROL_SOCKET_NAME).unlink(missing_ok=True)
+    _remove_if_empty(topology.home(name))
+
+
 def _stop_and_delete_files(cluster: Cluster) -> bool:
     was_running = cluster.down()
     topology = cluster.topology
     with lock_directory(topology.directory):
         for name in topology.processes:
-            shutil.rmtree(topology.data_dir(name), ignore_errors=True)
-            topology.log_path(name).unlink(missing_ok=True)
-            (topology.home(name) / CONTROL_SOCKET_NAME).unlink(missing_ok=True)
-            _remove_if_empty(topology.home(name))
+            _delete_process_files(topology, name)
         _delete_certificates(topology)
         (topology.directory / FILE_NAME).unlink(missing_ok=True)  # last, so that an interrupted purge can be repeated
     return was_running

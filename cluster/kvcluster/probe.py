@@ -13,6 +13,7 @@ from kvstore.client.config import InvalidConfig
 from kvstore.errors import KvError, LocalError, Unauthenticated
 
 PROBE_TIMEOUT_S: Final = 1.0
+NO_RESPONSE: Final = "does not respond"
 
 
 def readiness_error(node: NodeSpec, addresses: Collection[str]) -> str | None:
@@ -30,7 +31,7 @@ def readiness_error(node: NodeSpec, addresses: Collection[str]) -> str | None:
         return None
 
     if status == 0:
-        return f"does not respond ({body.decode(errors='replace')})"
+        return f"{NO_RESPONSE} ({body.decode(errors='replace')})"
     try:
         return str(json.loads(body)["detail"])
     except (ValueError, KeyError, TypeError):
@@ -44,8 +45,8 @@ def cluster_view(node: NodeSpec) -> dict[str, Any] | None:
 
 def leadership_view(node: NodeSpec) -> dict[str, Any] | None:
     """Like `cluster_view`, but it also works with auth. Then it has only what the node's metrics show: its own role,
-    and a `leader` if that is the node itself. Raises Unauthenticated if the metrics are private, too, and the
-    environment has no valid credentials.
+    the members' names, and a `leader` if that is the node itself. Raises Unauthenticated if the metrics are private,
+    too, and the environment has no valid credentials.
     """
     status, body = _get(node, "/v1/cluster")
     if status != 401:
@@ -58,12 +59,14 @@ def leadership_view(node: NodeSpec) -> dict[str, Any] | None:
         return None
 
     leads = _sample(metrics, "kv_raft_is_leader")
+    members = re.findall(r'^kv_raft_member_reachable{member="([^"]*)"} (.+)', metrics, re.MULTILINE)
+    others = [{"name": name, "reachable": float(value) > 0} for name, value in members if name != node.name]
     return {
         "cluster_id": cluster_id[1],
         "node": node.name,
         "term": int(term),
         "leader": node.name if leads else None,
-        "members": [{"name": node.name, "role": "leader" if leads else "follower"}],
+        "members": [{"name": node.name, "role": "leader" if leads else "follower"}, *others],
     }
 
 

@@ -20,7 +20,7 @@ import pytest
 import kvstore.installation  # noqa: F401
 from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import NO_ENV, PROGRAM, START_TIMEOUT_S, Cluster
-from kvcluster.topology import FILE_NAME
+from kvcluster.topology import FILE_NAME, Topology
 
 if TYPE_CHECKING:
     from kvstore.testing import InProcessStore
@@ -136,6 +136,7 @@ def _cluster_factory(
 
 
 def _tear_down(cluster: Cluster, directory: Path, *, failed: bool) -> None:
+    cluster.topology = Topology.load(directory)  # `kv cluster add` may have added nodes
     with ExitStack() as killing:
         for name in cluster.topology.processes:
             killing.callback(cluster.kill, name)

@@ -21,6 +21,7 @@ from typing import Any, Final, Literal
 
 from kvcluster import faults, probe, processes
 from kvcluster.processes import Process, State
+from kvcluster.roster import Roster
 from kvcluster.topology import LOG_FILE, PROXIES_PROCESS, Topology, lock_directory, port_is_free
 from kvstore.client import Tls
 from kvstore.config import SETTINGS
@@ -197,11 +198,9 @@ class Cluster:
         nodes run to elect a leader.
         """
         deadline = time.monotonic() + timeout_s
-        names = self.topology.names
         while (leader := self.leader()) is None:
-            running = sum(self.state(name) == "running" for name in names)
-            has_majority = 2 * running > len(names)
-            if not has_majority or time.monotonic() >= deadline:
+            roster = Roster.of(self)
+            if not roster.has_majority or time.monotonic() >= deadline:
                 raise NotReady("no node reports a leader")
             time.sleep(_POLL_S)
         return leader
@@ -220,23 +219,31 @@ class Cluster:
 
     def up(self, timeout_s: float = START_TIMEOUT_S) -> None:
         """Start or resume every node that is not running and wait until all are ready. Raises NotReady, NodeExited."""
+        self.launch(self.topology.names)
+        self.wait_ready(self.topology.names, timeout_s)
+
+    def launch(self, names: Sequence[str]) -> None:
+        """Start or resume these nodes, without waiting for them. Raises PortTaken, and then starts none."""
         with lock_directory(self.topology.directory):
-            running = [name for name in self.topology.names if self.state(name) == "running"]
+            running = [name for name in names if self.state(name) == "running"]
             if running == self.topology.names:
                 self._progress(f"the cluster in {self.topology.directory} is running already")
             elif running:
                 self._progress(f"{', '.join(running)} {'is' if len(running) == 1 else 'are'} running already")
 
-            for name in self.topology.names:
+            # The directory may be a copy of a running cluster, whose members a started node would disturb.
+            for name in names:
+                if self.state(name) == "dead":
+                    self._wait_for_ports(name)
+            for name in names:
                 self.resume(name)
                 self._start(name)
-        self.wait_ready(self.topology.names, timeout_s)
 
     def start(self, name: str, *, alone: bool = False, join: Sequence[str] = ()) -> None:
         """Start a node unless it is already running. Does not wait until it is ready. Raises PortTaken.
 
-        A node without data founds the cluster together with all other nodes. With `alone`, it is not told about them.
-        With `join`, it joins the running cluster at these URLs.
+        A node without data founds the cluster together with all other nodes, or joins them if the members have changed.
+        With `alone`, it is not told about them. With `join`, it joins the running cluster at these URLs.
         """
         with lock_directory(self.topology.directory):
             self._start(name, alone=alone, join=join)
@@ -290,12 +297,7 @@ class Cluster:
         waiting = list(names)
         reasons: dict[str, str] = {}
         while True:
-            if self.topology.links and self.state(PROXIES_PROCESS) == "dead":
-                raise self._exit_error(PROXIES_PROCESS)
-            for name in names:
-                if self.state(name) == "dead":
-                    raise self._exit_error(name)
-
+            self.check_alive(names)
             for name in list(waiting):
                 reason = probe.readiness_error(self.topology.node(name), self.topology.addresses(name))
                 if reason is None:
@@ -307,9 +309,23 @@ class Cluster:
             if not waiting:
                 return
             if time.monotonic() >= deadline:
-                details = "; ".join(f"{name} {reasons[name]}" for name in waiting)
-                raise NotReady(f"not ready after {timeout_s:g} s: {details}. Logs: {self.topology.directory}/nX/log")
+                raise self.timeout_error({name: reasons[name] for name in waiting}, timeout_s)
             time.sleep(_POLL_S)
+
+    def check_alive(self, names: Sequence[str]) -> None:
+        """Raise NodeExited if one of these nodes, or the link proxies, have died."""
+        for name in [PROXIES_PROCESS, *names] if self.topology.links else names:
+            if self.state(name) == "dead":
+                raise self._exit_error(name)
+
+    def timeout_error(self, reasons: Mapping[str, str], timeout_s: float) -> NotReady:
+        """The error for nodes that are not ready after `timeout_s`. `reasons` has the reason of each."""
+        details = "; ".join(f"{name} {reason.removeprefix(f'{name} ')}" for name, reason in reasons.items())
+        return NotReady(f"not ready after {timeout_s:g} s: {details}. Logs: {self.topology.directory}/nX/log")
+
+    def report(self, line: str) -> None:
+        """Pass a status line on to the user."""
+        self._progress(line)
 
     def spawn(self, command: Sequence[str], home: Path) -> "subprocess.Popen[bytes]":
         """Run another `kv` command, such as `agent`, against this cluster, using the same program as the nodes. `home`
@@ -399,12 +415,20 @@ class Cluster:
         command = self._command_line(name)
         if name != PROXIES_PROCESS and not alone:
             command += self._peer_options(name)
+            if not join and not self.topology.has_data(name):
+                from kvcluster import node_data  # imports much of the server, so only where it is needed
+
+                node_data.prepare_to_join(self.topology, name)
 
         child = self._spawn(command, self.topology.home(name), settings)
         self._children[name] = child
-        process = processes.identify(child.pid)
-        assert process is not None, "a child that was not waited for keeps its pid"
-        write_atomically(self.topology.pid_path(name), json.dumps(process))
+        try:
+            process = processes.identify(child.pid)
+            assert process is not None, "a child that was not waited for keeps its pid"
+            write_atomically(self.topology.pid_path(name), json.dumps(process))
+        except BaseException:
+            child.kill()  # without its pid file, nothing could stop it
+            raise
         self._progress(f"started {name}, pid {child.pid}")
 
     def _wait_for_ports(self, name: str) -> None:

@@ -1,6 +1,6 @@
 """The topology of a local cluster: the names, ports and files of its nodes.
 
-    DIR/cluster.json    the nodes and their ports, written once, atomically
+    DIR/cluster.json    the nodes and their ports, replaced atomically
     DIR/n1/data         data directory of node n1
     DIR/n1/log          the stderr of n1
     DIR/n1/pid          the process that runs or last ran n1; missing if n1 was stopped on purpose or never started
@@ -16,27 +16,30 @@ import json
 import os
 import random
 import secrets
+import shlex
 import socket
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
+from kvcluster import folders
+from kvcluster.advice import advise
 from kvcluster.reservations import is_reserved, reserve_ports
 from kvstore import limits
 from kvstore.errors import LocalError
 from kvstore.util.atomic_file import write_atomically
 
-FILE_NAME: Final = "cluster.json"
+FILE_NAME: Final = folders.FILE_NAME
 LOG_FILE: Final = "log"
 PROXIES_PROCESS: Final = "proxies"
 HOST: Final = "127.0.0.1"
 
 _FORMAT_VERSION: Final = 1
 CLIENT_CERT_NAME: Final = "admin"
-_TLS_DIR_NAME: Final = "tls"
+TLS_DIR_NAME: Final = "tls"
 CONTROL_SOCKET_NAME: Final = "control"
 _EPHEMERAL_RANGE_FILE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _EPHEMERAL_RANGE_DEFAULT: Final = (32_768, 65_535)  # covers those of Linux and macOS
@@ -124,6 +127,16 @@ class NodeSpec:
         """All ports that the node listens on."""
         return [port for port in (self.http_port, self.peer_port, self.redis_port, self.etcd_port) if port is not None]
 
+    def with_ports(self, moves: Mapping[int, int]) -> "NodeSpec":
+        """This node, with each port that is a key of `moves` replaced by its value."""
+        return replace(
+            self,
+            http_port=moves.get(self.http_port, self.http_port),
+            peer_port=moves.get(self.peer_port, self.peer_port),
+            redis_port=self.redis_port and moves.get(self.redis_port, self.redis_port),
+            etcd_port=self.etcd_port and moves.get(self.etcd_port, self.etcd_port),
+        )
+
 
 @dataclass(frozen=True)
 class LinkSpec:
@@ -170,7 +183,7 @@ class Topology:
         pairs = list(itertools.permutations(names, 2)) if proxy else []
         ports_per_node = 2 + int(redis) + int(etcd)  # HTTP and peer, and one for each optional listener
         ports = iter(free_ports(ports_per_node * count + len(pairs)))
-        certificates = Certificates(directory.absolute() / _TLS_DIR_NAME) if tls else None
+        certificates = Certificates(directory.absolute() / TLS_DIR_NAME) if tls else None
         nodes = tuple(
             NodeSpec(
                 name,
@@ -188,6 +201,14 @@ class Topology:
     @classmethod
     def load(cls, directory: Path) -> "Topology":
         """Read the topology of the cluster in `directory`. Raises BadClusterDirectory."""
+        if folders.kind_of(directory) == "hosts":
+            error = BadClusterDirectory(
+                f"{directory} is a directory of 'kv cluster init', for separate hosts; this command is for a cluster "
+                "on this machine"
+            )
+            profile = shlex.quote(str(directory / "admin.toml"))
+            raise advise(error, f"'kv cluster apply' starts its nodes. To see them: KV_CONFIG={profile} kv status")
+
         path = directory / FILE_NAME
         try:
             document = json.loads(path.read_bytes())
@@ -268,6 +289,10 @@ class Topology:
     def data_dir(self, name: str) -> Path:
         """The node's data directory."""
         return self.home(name) / "data"
+
+    def has_data(self, name: str) -> bool:
+        """Whether the node's data directory has any file besides its lock."""
+        return any(path.name != "lock" for path in self.data_dir(name).glob("*"))
 
     def log_path(self, name: str) -> Path:
         """The path of the log file of the process `name`."""
@@ -381,7 +406,7 @@ def _parse_topology(document: Any, path: Path) -> Topology:
     try:
         if document["version"] != _FORMAT_VERSION:
             raise ValueError(f"version {document['version']!r} is not known to this build")
-        tls = Certificates(directory / _TLS_DIR_NAME) if document.get("tls") else None
+        tls = Certificates(directory / TLS_DIR_NAME) if document.get("tls") else None
         nodes = tuple(_parse_node(node, tls) for node in document["nodes"])
         if not nodes:
             raise ValueError("it names no node")

@@ -9,6 +9,9 @@ from kvstore.model.results import ClusterView
 
 UNREACHABLE: Final = "it cannot be reached"
 NOT_WRITABLE: Final = "its disk is full or does not respond"
+# Parts of a node's reason at /readyz, by which `kv cluster` recognizes these states without credentials.
+LOST_DATA: Final = "has lost its data"
+REMOVED_FROM_CLUSTER: Final = "was removed from the cluster"
 
 
 def why_unhealthy(*, reachable: bool = True, not_ready: str | None = None, writable: bool = True) -> str | None:

@@ -1,38 +1,54 @@
 """`kv cluster`: a whole cluster of real nodes on this machine, in one directory, for trying out and for tests.
-`cluster_hosts` has the commands for separate hosts.
+`cluster_hosts` has the commands for separate hosts, and `cluster_members` those for both kinds.
 """
 
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from kvcli import output
-from kvcli.commands import cluster_hosts
+from kvcli.commands import cluster_hosts, cluster_members
+from kvcli.display.local_cluster import connect_line, print_cluster, print_differences, print_links, print_nodes
 from kvcli.help import completing
+from kvcli.help.local_cluster import (
+    LEADER,
+    advising_on_interrupt,
+    find_directory,
+    open_cluster,
+    resolve_node,
+    resolve_nodes,
+)
 from kvcli.help.pages import Group, group
-from kvcli.options import global_options, output_mode
+from kvcli.options import global_options, output_flag, output_mode
 from kvcli.output import Mode
 from kvcli.parsing.seconds import Seconds
+from kvcluster import folders
+from kvcluster.advice import advise, cluster_command
 from kvstore import limits
 
 if TYPE_CHECKING:
     from kvcluster.supervisor import Cluster
 
 
-LEADER: Final = "leader"
+def _none_if_default(context: click.Context, _parameter: click.Parameter, directory: Path) -> Path | None:
+    """Leaves the default to `find_directory`."""
+    return None if context.get_parameter_source("directory") is click.core.ParameterSource.DEFAULT else directory
+
 
 _dir_option = click.option(
     "--dir",
     "directory",
     type=click.Path(path_type=Path, file_okay=False),
-    envvar="KV_CLUSTER_DIR",
+    envvar=folders.DIRECTORY_VARIABLE,
     show_envvar=True,
-    default="kv-cluster",
+    default=str(folders.DEFAULT_DIRECTORY),
     show_default=True,
-    help="Directory of the cluster.",
+    callback=_none_if_default,
+    help="Directory of the cluster. If the default has none, that of the quick start is used.",
 )
 _wait_option = click.option(
     "--wait",
@@ -50,8 +66,9 @@ class _ClusterGroup(Group):
 
     def sections(self, ctx: click.Context) -> dict[str, list[str]]:
         for_hosts = [str(command.name) for command in cluster_hosts.COMMANDS]
-        local = [name for name in self.list_commands(ctx) if name not in for_hosts]
-        return {"On this machine": local, "On separate hosts": for_hosts}
+        for_both = [str(command.name) for command in cluster_members.COMMANDS]
+        local = [name for name in self.list_commands(ctx) if name not in for_hosts + for_both]
+        return {"On this machine": local, "On either": for_both, "On separate hosts": for_hosts}
 
 
 @group(cls=_ClusterGroup, short_help="Run a cluster here, or set one up on hosts.")
@@ -65,31 +82,61 @@ def cluster() -> None:
     """
 
 
-for _command in cluster_hosts.COMMANDS:
+for _command in (*cluster_members.COMMANDS, *cluster_hosts.COMMANDS):
     cluster.add_command(_command)
 
 
 @cluster.command()
+@click.argument("names", metavar="[NODE]...", nargs=-1, shell_complete=completing.nodes)
 @click.option("--nodes", type=click.IntRange(1, limits.MEMBERS_MAX), help="Number of nodes.  [default: 3]")
 @click.option("--proxy", is_flag=True, help="Route peer traffic through proxies, for 'partition'.")
 @click.option("--redis", is_flag=True, help="Let each node accept Redis clients.")
 @click.option("--etcd", is_flag=True, help="Let each node accept etcd clients.")
 @click.option("--tls", is_flag=True, help="Use TLS, with a CA created in the cluster's directory.")
+@click.option("--new-ports", is_flag=True, help="Replace ports that other programs have taken.")
 @_dir_option
 @_wait_option
 @global_options
-def up(nodes: int | None, proxy: bool, redis: bool, etcd: bool, tls: bool, directory: Path, wait_s: float) -> None:
-    """Start a new cluster, or restart the stopped nodes of an existing one.
+def up(
+    names: tuple[str, ...], nodes: int | None, new_ports: bool, directory: Path | None, wait_s: float, **features: Any
+) -> None:
+    """Start a new cluster, or stopped nodes: all, or each NODE.
 
-    --nodes, --proxy, --redis, --etcd and --tls are fixed when the cluster is created. Returns when every node is ready.
-    Exit code 4 after --wait; nodes that have started keep running.
+    --nodes, --proxy, --redis, --etcd and --tls describe a new cluster; later, only 'add' and 'remove' change it.
+    Returns when the nodes are ready or, if NODE leaves them without a majority, when they listen. Exit code 4 after
+    --wait; nodes that have started keep running.
     """
+    from kvcluster import startup
     from kvcluster.lifecycle import bring_up
+    from kvcluster.roster import Roster
 
-    started = bring_up(directory, nodes, wait_s, output.message, proxy=proxy, redis=redis, etcd=etcd, tls=tls)
-    document = started.describe()
-    _print_cluster(document)
-    output.message(f'to connect: eval "$(kv cluster env --dir {shlex.quote(str(directory))})"')
+    # `features` has the flags --proxy, --redis, --etcd and --tls.
+    describes_new_cluster = nodes is not None or any(features.values())
+    if names and describes_new_cluster:
+        raise click.UsageError("NODE is for an existing cluster, so it cannot be combined with options for a new one.")
+    if len(names) == 1 and names[0].isdecimal():
+        raise click.UsageError(f"NODE is a name such as n1. Did you mean '--nodes {names[0]}'?")
+    directory = find_directory(directory, or_quickstart=not describes_new_cluster)
+
+    def start(local_cluster: "Cluster", timeout_s: float) -> None:
+        targets = list(dict.fromkeys(resolve_nodes(local_cluster, names).values()))
+        startup.up(local_cluster, timeout_s, targets, new_ports=new_ports)
+
+    with advising_on_interrupt(directory):
+        if names:
+            started = open_cluster(directory)
+            start(started, wait_s)
+        else:
+            started = bring_up(directory, nodes, wait_s, output.message, start=start, **features)
+
+    roster = Roster.of(started)
+    document = roster.apply_to(started.describe())
+    print_cluster(document, output_mode())
+    print_differences(roster, directory)
+    if names and not new_ports:
+        return
+
+    output.message(f"to connect: {connect_line(directory)}")
     output.message(f"web page: {document['endpoints'][0]}/ui")
     if address := document["nodes"][0].get("redis"):
         # Database 1 is suggested, because database 0 also holds the keys of the other protocols.
@@ -100,15 +147,18 @@ def up(nodes: int | None, proxy: bool, redis: bool, etcd: bool, tls: bool, direc
 @cluster.command()
 @_dir_option
 @global_options
-def env(directory: Path) -> None:
+def env(directory: Path | None) -> None:
     """Print the variables that connect a shell to the cluster: eval "$(kv cluster env)".
 
     They are KV_CLUSTER_DIR and KV_ENDPOINTS; with TLS, also KV_CACERT, KV_CERT and KV_KEY; with --redis or --etcd, also
-    KV_REDIS_ENDPOINTS, KV_ETCD_ENDPOINTS and those of etcdctl.
+    KV_REDIS_ENDPOINTS, KV_ETCD_ENDPOINTS and those of etcdctl. They are JSON only with -o json, not with KV_OUTPUT.
     """
-    local_cluster = _open(directory)
-    document = local_cluster.describe()
+    from kvcluster.roster import Roster
+
+    local_cluster = open_cluster(find_directory(directory))
+    document = Roster.of(local_cluster).apply_to(local_cluster.describe())
     variables = {"KV_CLUSTER_DIR": document["dir"], **local_cluster.environment}
+    variables["KV_ENDPOINTS"] = ",".join(document["endpoints"])
 
     if redis_addresses := [node["redis"] for node in document["nodes"] if node.get("redis")]:
         variables["KV_REDIS_ENDPOINTS"] = ",".join(redis_addresses)
@@ -119,7 +169,7 @@ def env(directory: Path) -> None:
         variables["ETCDCTL_ENDPOINTS"] = ",".join(f"{scheme}://{address}" for address in etcd_addresses)
         variables |= {f"ETCDCTL_{name.upper()}": path for name, path in tls_files.items()}
 
-    if output_mode() is Mode.JSON:
+    if output_flag() is Mode.JSON:
         output.write_json(variables)
         return
     for name, value in variables.items():
@@ -129,43 +179,51 @@ def env(directory: Path) -> None:
 @cluster.command()
 @_dir_option
 @global_options
-def status(directory: Path) -> None:
+def status(directory: Path | None) -> None:
     """Show nodes, processes, roles and faulty links.
 
-    A node is 'stopped' after a clean shutdown, and 'dead' after any other exit, such as SIGKILL.
+    A node is 'stopped' after a clean shutdown, and 'dead' after any other exit, such as SIGKILL. A member that was
+    started by hand is 'external'. After 'kv member remove', a node has the role 'removed'.
     """
-    _print_cluster(_open(directory).status())
+    from kvcluster.roster import Roster
+
+    directory = find_directory(directory)
+    local_cluster = open_cluster(directory)
+    roster = Roster.of(local_cluster)
+    print_cluster(roster.apply_to(local_cluster.status()), output_mode())
+    print_differences(roster, directory)
 
 
 @cluster.command()
 @click.argument("nodes", metavar="NODE...", nargs=-1, required=True, shell_complete=completing.nodes)
 @_dir_option
 @global_options
-def kill(nodes: tuple[str, ...], directory: Path) -> None:
+def kill(nodes: tuple[str, ...], directory: Path | None) -> None:
     """Kill nodes at once, with SIGKILL."""
-    _apply_to_nodes(
-        directory, nodes, lambda local_cluster, name: local_cluster.kill(name), "killed the leader, {}, with SIGKILL"
-    )
+    local_cluster = open_cluster(find_directory(directory))
+    _apply_to_nodes(local_cluster, nodes, local_cluster.kill, "killed the leader, {}, with SIGKILL")
 
 
 @cluster.command()
 @click.argument("nodes", metavar="NODE...", nargs=-1, required=True, shell_complete=completing.nodes)
 @_dir_option
 @global_options
-def pause(nodes: tuple[str, ...], directory: Path) -> None:
+def pause(nodes: tuple[str, ...], directory: Path | None) -> None:
     """Freeze nodes with SIGSTOP: connections stay open but get no response."""
-    _apply_to_nodes(
-        directory, nodes, lambda local_cluster, name: local_cluster.pause(name), "paused the leader, {}, with SIGSTOP"
-    )
+    local_cluster = open_cluster(find_directory(directory))
+    _require_alive(local_cluster, nodes)
+    _apply_to_nodes(local_cluster, nodes, local_cluster.pause, "paused the leader, {}, with SIGSTOP")
 
 
 @cluster.command()
 @click.argument("nodes", metavar="NODE...", nargs=-1, required=True, shell_complete=completing.nodes)
 @_dir_option
 @global_options
-def resume(nodes: tuple[str, ...], directory: Path) -> None:
+def resume(nodes: tuple[str, ...], directory: Path | None) -> None:
     """Resume paused nodes."""
-    _apply_to_nodes(directory, nodes, lambda local_cluster, name: local_cluster.resume(name))
+    local_cluster = open_cluster(find_directory(directory))
+    _require_alive(local_cluster, nodes)
+    _apply_to_nodes(local_cluster, nodes, local_cluster.resume)
 
 
 @cluster.command()
@@ -173,9 +231,19 @@ def resume(nodes: tuple[str, ...], directory: Path) -> None:
 @_dir_option
 @_wait_option
 @global_options
-def restart(nodes: tuple[str, ...], directory: Path, wait_s: float) -> None:
-    """Restart nodes one at a time, waiting until each is ready."""
-    _apply_to_nodes(directory, nodes, lambda local_cluster, name: local_cluster.restart(name, wait_s))
+def restart(nodes: tuple[str, ...], directory: Path | None, wait_s: float) -> None:
+    """Restart nodes one at a time, waiting until each is ready.
+
+    Those that are down start first. Exit code 4 if too few nodes run for a majority.
+    """
+    from kvcluster import startup
+
+    directory = find_directory(directory)
+    local_cluster = open_cluster(directory)
+    targets = list(dict.fromkeys(resolve_nodes(local_cluster, nodes).values()))
+    with advising_on_interrupt(directory):
+        startup.restart(local_cluster, wait_s, targets)
+    print_nodes(local_cluster, targets, output_mode())
 
 
 @cluster.command()
@@ -184,158 +252,117 @@ def restart(nodes: tuple[str, ...], directory: Path, wait_s: float) -> None:
 @click.option("--reset", is_flag=True, help="Reset connections instead of holding traffic until 'heal'.")
 @_dir_option
 @global_options
-def partition(groups: str, one_way: bool, reset: bool, directory: Path) -> None:
+def partition(groups: str, one_way: bool, reset: bool, directory: Path | None) -> None:
     """Partition the nodes into groups, such as 'n1,n2|n3'. The cluster must have been started with --proxy.
 
     Unlisted nodes keep all their links, and earlier partitions remain. Clients still reach every node.
     """
     from kvcluster import faults
 
-    local_cluster = _open(directory)
-    faults.partition(
-        local_cluster.topology, groups, one_way=one_way, reset=reset, resolve=lambda name: _resolve(local_cluster, name)
-    )
-    _print_links(local_cluster)
+    local_cluster = _open_with_proxies(directory)
+    resolve = partial(resolve_node, local_cluster)
+    faults.partition(local_cluster.topology, groups, one_way=one_way, reset=reset, resolve=resolve)
+    print_links(local_cluster, output_mode())
 
 
 @cluster.command()
 @_dir_option
 @global_options
-def heal(directory: Path) -> None:
+def heal(directory: Path | None) -> None:
     """Remove all link faults and deliver the held traffic."""
     from kvcluster import faults
 
-    local_cluster = _open(directory)
+    local_cluster = _open_with_proxies(directory)
     faults.heal(local_cluster.topology)
-    _print_links(local_cluster)
+    print_links(local_cluster, output_mode())
 
 
 @cluster.command()
-@click.option("--purge", is_flag=True, help="Delete the data too.")
+@click.argument("names", metavar="[NODE]...", nargs=-1, shell_complete=completing.nodes)
+@click.option("--purge", is_flag=True, help="Delete the data too. For the quick start's cluster, --dir is required.")
 @_dir_option
 @global_options
-def down(directory: Path, purge: bool) -> None:
-    """Stop every node; its data stays, unless --purge is given."""
+def down(names: tuple[str, ...], directory: Path | None, purge: bool) -> None:
+    """Stop all nodes, or each NODE. The data stays, unless --purge is given."""
     from kvcluster import lifecycle
+    from kvcluster.roster import Roster
 
-    local_cluster = _open(directory, advice="nothing was stopped or deleted. Check --dir.")
+    if names and purge:
+        raise click.UsageError("--purge deletes the whole cluster. To delete one node: kv cluster remove NODE")
+    directory = find_directory(directory, or_quickstart=not purge)
+    local_cluster = _open_to_stop(directory)
+    if names:
+        _apply_to_nodes(local_cluster, names, local_cluster.stop)
+        return
+
+    external = Roster.of(local_cluster).external
     was_running = lifecycle.purge(local_cluster) if purge else local_cluster.down()
-    _print_nodes(local_cluster, local_cluster.topology.names)
+    print_nodes(local_cluster, local_cluster.topology.names, output_mode())
 
     quoted_dir = shlex.quote(str(directory))
     state = "stopped" if was_running else "was not running"
     if purge:
         output.message(f"{state}; the data in {quoted_dir} is deleted")
-        folders = [local_cluster.topology.home(name) for name in local_cluster.topology.processes]
+        homes = [local_cluster.topology.home(name) for name in local_cluster.topology.processes]
         if local_cluster.topology.tls is not None:
-            folders.append(local_cluster.topology.tls.directory)
-        for folder in folders:
-            if folder.exists():
-                output.message(f"{directory / folder.name} is kept, because it holds other files")
+            homes.append(local_cluster.topology.tls.directory)
+        for home in homes:
+            if home.exists():
+                output.message(f"{directory / home.name} is kept, because it holds other files")
     else:
         advice = f"the data is kept in {quoted_dir}: kv cluster up --dir {quoted_dir} starts it again"
         output.message(f"{state}; {advice}")
+    for name in external:
+        output.message(f"the member {name} runs outside {quoted_dir}, and was not stopped")
 
 
-def _open(directory: Path, advice: str | None = None) -> "Cluster":
-    """Open the cluster. If there is none, raises BadClusterDirectory with `advice`, by default on how to start one."""
-    from kvcluster.supervisor import Cluster
-    from kvcluster.topology import FILE_NAME, BadClusterDirectory
+def _open_to_stop(directory: Path) -> "Cluster":
+    from kvcluster.topology import BadClusterDirectory
 
-    try:
-        return Cluster.open(directory, output.message)
-    except BadClusterDirectory as error:
-        if (directory / FILE_NAME).exists():
-            raise  # unreadable: 'up' would not help
-        how_to_start = f"'kv cluster up --dir {shlex.quote(str(directory))}' starts one"
-        raise BadClusterDirectory(f"{error}; {advice or how_to_start}") from error
+    if (directory / folders.FILE_NAME).exists():
+        return open_cluster(directory)
+
+    error = BadClusterDirectory(f"{directory} holds no cluster; nothing was stopped or deleted. Check --dir.")
+    if folders.kind_of(folders.QUICKSTART_DIRECTORY) == "local":
+        advise(error, f"for the cluster of the quick start, add --dir {folders.QUICKSTART_DIRECTORY}")
+    raise error
+
+
+def _open_with_proxies(directory: Path | None) -> "Cluster":
+    """Open the cluster. Raises NoProxies if it has link proxies that do not run."""
+    from kvcluster.faults import NoProxies
+    from kvcluster.topology import PROXIES_PROCESS
+
+    directory = find_directory(directory)
+    local_cluster = open_cluster(directory)
+    if local_cluster.topology.links and local_cluster.state(PROXIES_PROCESS) == "dead":
+        has_nodes = any(local_cluster.state(name) != "dead" for name in local_cluster.topology.names)
+        subject = f"the link proxies of {directory} are" if has_nodes else f"the cluster in {directory} is"
+        raise advise(NoProxies(f"{subject} not running"), "to start again", cluster_command(directory, "up"))
+    return local_cluster
+
+
+def _require_alive(local_cluster: "Cluster", names: Sequence[str]) -> None:
+    """Raise NotReady if one of the nodes has no process that could get a signal."""
+    from kvcluster.roster import Roster
+    from kvcluster.supervisor import NotReady
+
+    dead = [name for name in local_cluster.topology.names if name in names and local_cluster.state(name) == "dead"]
+    if dead:
+        error = NotReady(f"{', '.join(dead)} {'is' if len(dead) == 1 else 'are'} not running; nothing was done")
+        raise Roster.of(local_cluster).advise_start(error, dead)
 
 
 def _apply_to_nodes(
-    directory: Path,
-    names: tuple[str, ...],
-    action: Callable[["Cluster", str], object],
-    leader_message: str | None = None,
+    local_cluster: "Cluster", names: Sequence[str], action: Callable[[str], object], leader_message: str | None = None
 ) -> None:
     """Apply `action` to each node.
 
     `leader_message` is printed if a node was given as 'leader', and `action` returned True for it.
     """
-    local_cluster = _open(directory)
-    resolved = {name: _resolve(local_cluster, name) for name in names}
+    resolved = resolve_nodes(local_cluster, names)
     targets = list(dict.fromkeys(resolved.values()))
-    affected = [name for name in targets if action(local_cluster, name)]
-    _print_nodes(local_cluster, targets)
+    affected = [name for name in targets if action(name)]
+    print_nodes(local_cluster, targets, output_mode())
     if leader_message is not None and resolved.get(LEADER) in affected:
         output.message(leader_message.format(resolved[LEADER]))
-
-
-def _resolve(local_cluster: "Cluster", name: str) -> str:
-    """The node that `name` stands for. Raises UnknownNode, or NotReady for 'leader' if there is none."""
-    from kvcluster.supervisor import NotReady
-
-    if name != LEADER:
-        return local_cluster.topology.node(name).name
-    try:
-        return local_cluster.wait_leader()
-    except NotReady as error:
-        raise NotReady(f"{error}; nothing was done") from None
-
-
-def _print_cluster(document: dict[str, Any]) -> None:
-    """Print the whole cluster and its link faults, for `up` and `status`."""
-    mode = output_mode()
-    if mode is Mode.JSON:
-        output.write_json(document)
-        return
-
-    columns = [
-        name
-        for name in ("name", "state", "role", "http", "peer", "redis", "etcd", "pid", "data_dir")
-        if name in document["nodes"][0]
-    ]
-    rows = [["-" if node[name] is None else str(node[name]) for name in columns] for node in document["nodes"]]
-    output.write_rows([name.upper() for name in columns], rows, mode)
-
-    faulty_links = document.get("links", [])  # see `Cluster.status`
-    if faulty_links is None:
-        output.message("the link proxies do not respond")
-    elif faulty_links:
-        _write_links(faulty_links, mode)
-
-
-def _print_links(local_cluster: "Cluster") -> None:
-    """Print the links that have a fault, for `partition` and `heal`."""
-    from kvcluster import faults
-
-    mode = output_mode()
-    links = faults.faulty_links(local_cluster.topology)
-    if mode is Mode.JSON:
-        output.write_json({"dir": str(local_cluster.topology.directory), "links": links})
-    else:
-        _write_links(links, mode)
-
-
-def _write_links(links: list[dict[str, Any]], mode: Mode) -> None:
-    names = ["from", "to", "state", "delay_ms"]
-    output.write_rows([name.upper() for name in names], [[str(link[name]) for name in names] for link in links], mode)
-
-
-def _print_nodes(local_cluster: "Cluster", names: list[str]) -> None:
-    """Print the nodes that a command changed, with their current state."""
-    mode = output_mode()
-    nodes = []
-    for name in names:
-        state = local_cluster.condition(name)
-        process = local_cluster.process(name)
-        pid = process.pid if process is not None and state in ("running", "paused") else None
-        nodes.append({"name": name, "state": state, "pid": pid})
-
-    if mode is Mode.JSON:
-        output.write_json({"dir": str(local_cluster.topology.directory), "nodes": nodes})
-        return
-    output.write_rows(
-        ["NAME", "STATE", "PID"],
-        [[str(node["name"]), str(node["state"]), str(node["pid"] or "-")] for node in nodes],
-        mode,
-    )

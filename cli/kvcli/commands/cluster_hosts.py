@@ -18,6 +18,7 @@ from kvcli.options import global_options, output_mode, settings
 from kvcli.output import Mode
 from kvcli.parsing.keys import KEY_SETTINGS, vault_of
 from kvcli.parsing.setting_flags import setting_flags
+from kvcluster import folders
 from kvstore import limits
 from kvstore.errors import CannotConnect, LocalError
 from kvstore.util.plurals import plural
@@ -32,7 +33,7 @@ T = TypeVar("T")
 _DEFAULT_DIRECTORY: Final = Path("kv-production")
 _PROTOCOLS: Final = ("http", "peer", "redis", "etcd")
 # A change of members may have to wait for an election.
-_CHANGE_S_MIN: Final = 30.0
+CHANGE_S_MIN: Final = 30.0
 _NEXT: Final = "next: kv cluster apply"
 
 _dir_option = click.option(
@@ -202,14 +203,8 @@ def install(bundle: Path, **flags: Any) -> None:
         installer.install(bundle, installer.Options(kv=[sys.executable, "-m", "kvcli"], **flags), _print_progress)
 
 
-@command(short_help="Add a member, and write its bundle.")
-@click.argument("host")
-@_dir_option
-@global_options
-def add(host: str, path: Path | None) -> None:
-    """Add HOST, or NAME=HOST, to the running cluster, and write its bundle. It counts in no majority until the bundle
-    is installed and the node has caught up.
-    """
+def add_host(host: str, path: Path | None) -> None:
+    """`kv cluster add` for separate hosts. `host` is HOST or NAME=HOST."""
     from kvcluster.production import members
 
     directory = _open(path)
@@ -218,16 +213,8 @@ def add(host: str, path: Path | None) -> None:
     _warn_if_even_size(directory)
 
 
-@command(short_help="Remove a member.")
-@click.argument("name")
-@click.option("--force", is_flag=True, help="Remove it even if it is down.")
-@_dir_option
-@global_options
-def remove(name: str, force: bool, path: Path | None) -> None:
-    """Remove the member NAME from the running cluster, the profile and the Prometheus job.
-
-    Refused if NAME is unreachable: it may hold the only copy of writes at level one, which --force gives up.
-    """
+def remove_host(name: str, path: Path | None, *, force: bool) -> None:
+    """`kv cluster remove` for separate hosts."""
     from kvcluster.production import members
 
     directory = _open(path)
@@ -363,13 +350,15 @@ def restore(
     output.message(f"to cancel before that: {move_back}, then kv cluster renew")
 
 
-COMMANDS: Final = (init, apply, install, add, remove, replace, renew, set_, restore, adopt)
+COMMANDS: Final = (init, apply, install, replace, renew, set_, restore, adopt)
 
 
 def _open(path: Path | None) -> "Directory":
     """Open the directory, and lock it until the command ends."""
     from kvcluster.production.directory import Directory
 
+    if path is None and not directories_in_reach() and folders.kind_of(folders.local_folder()) == "local":
+        path = folders.local_folder()  # to be refused by its name
     directory = Directory.open(path or _only_directory())
     click.get_current_context().with_resource(directory.lock())
     if directory.state.restore is not None and directory.state.restore.has_expired():
@@ -384,18 +373,27 @@ def _nearby_directories() -> list[Path]:
     return [path for path in (_DEFAULT_DIRECTORY, Path()) if (path / PLAN_FILE).is_file() and (path / "ca").is_dir()]
 
 
+def directories_in_reach() -> list[Path]:
+    """The directories of `kv cluster init` that a command without --dir may mean."""
+    suggested = [path for path in (*_nearby_directories(), cluster_directory()) if path is not None]
+    by_real_path = {path.resolve(): path for path in suggested if folders.kind_of(path) != "local"}
+    if not by_real_path and folders.kind_of(_DEFAULT_DIRECTORY) == "hosts":
+        return [_DEFAULT_DIRECTORY]  # a copy without the CA
+    return list(by_real_path.values())
+
+
+def dir_choices(paths: Sequence[Path]) -> str:
+    """The --dir option for each of `paths`, as alternatives."""
+    return " or ".join(f"--dir {shlex.quote(str(path))}" for path in paths)
+
+
 def _only_directory() -> Path:
     """The directory that a command without --dir means. Raises click.UsageError if there are several."""
-    suggested = [path for path in (*_nearby_directories(), cluster_directory()) if path is not None]
-    if not suggested:
-        return _DEFAULT_DIRECTORY
-
-    by_real_path = {path.resolve(): path for path in suggested}
-    if len(by_real_path) > 1:
-        choices = " or ".join(f"--dir {shlex.quote(str(path))}" for path in by_real_path)
+    in_reach = directories_in_reach()
+    if len(in_reach) > 1:
+        choices = dir_choices(in_reach)
         raise click.UsageError(f"KV_CONFIG and the working directory suggest different directories. Add {choices}.")
-    (directory,) = by_real_path.values()
-    return directory
+    return in_reach[0] if in_reach else _DEFAULT_DIRECTORY
 
 
 def _dir_flag(path: Path) -> str:
@@ -462,7 +460,7 @@ def _change(directory: "Directory", action: "Callable[[AsyncClient], Awaitable[T
             return await action(client)
 
     try:
-        return asyncio.run(run(max(settings().timeout_s, _CHANGE_S_MIN)))
+        return asyncio.run(run(max(settings().timeout_s, CHANGE_S_MIN)))
     except CannotConnect as error:
         raise _NoMember(
             f"no member of {directory.path} can be reached ({error}). Members are changed in the running cluster; if "

@@ -88,10 +88,11 @@ roles = _from_cluster(_roles)
 
 def nodes(ctx: click.Context, param: click.Parameter, incomplete: str) -> "list[CompletionItem]":
     """Nodes of the cluster in a directory."""
+    from kvcluster.folders import local_folder
     from kvcluster.topology import Topology
 
     try:
-        names = Topology.load(ctx.params["directory"]).names
+        names = Topology.load(ctx.params.get("directory") or local_folder()).names
     except Exception:
         return []
     return _items(["leader", *names], incomplete)

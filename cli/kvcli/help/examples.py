@@ -295,8 +295,8 @@ EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
         "cluster apply": (("kv cluster apply --dry-run", ""), ("kv cluster apply", "")),
         "cluster adopt": (("kv cluster adopt kv1", ""),),
         "cluster install": (("kv cluster install kv1.pyz --dry-run", ""),),
-        "cluster add": (("kv cluster add kv4", ""),),
-        "cluster remove": (("kv cluster remove kv4", ""),),
+        "cluster add": (("kv cluster add", "on this machine"), ("kv cluster add kv4", "on the host kv4")),
+        "cluster remove": (("kv cluster remove n4", ""),),
         "cluster replace": (
             ("kv cluster replace kv2 kv4", "on another host"),
             ("kv cluster replace kv2", "on the same host, with a new disk"),
@@ -313,6 +313,7 @@ EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
         "cluster up": (
             ("kv cluster up --nodes 3", ""),
             ("kv cluster up --nodes 5 --dir five --proxy", "allows partitions"),
+            ("kv cluster up n2 n3", ""),
         ),
         "cluster env": (('eval "$(kv cluster env)"', "sets KV_ENDPOINTS"),),
         "cluster status": (("kv cluster status", ""),),
@@ -322,7 +323,7 @@ EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
         "cluster restart": (("kv cluster restart n1 n2 n3", "one after the other"),),
         "cluster partition": (("kv cluster partition 'n1,n2|n3'", ""),),
         "cluster heal": (("kv cluster heal", ""),),
-        "cluster down": (("kv cluster down", ""), ("kv cluster down --purge", "delete the data too")),
+        "cluster down": (("kv cluster down n3", ""), ("kv cluster down --purge", "stop all, and delete the data")),
         "demo": (("kv demo", "about a minute; the last line says how many requests failed"),),
         "bench": (("kv bench put --seconds 10", ""), ("kv bench mixed --reads 90 --clients 64", "")),
         "bench put": (("kv bench put --seconds 10 --size 1000", ""), ("kv bench put --level one", "")),

@@ -32,7 +32,7 @@ from typing import IO, Any, Final, TypeVar
 
 import msgspec
 
-from kvcluster import limits
+from kvcluster import folders, limits
 from kvcluster.production import bundle, entries, state, wheel
 from kvcluster.production.installer import manifest
 from kvcluster.production.installer.history import Entries, History
@@ -51,7 +51,7 @@ from kvstore.util.tasks import Tasks
 
 T = TypeVar("T")
 
-PLAN_FILE: Final = "cluster.json"
+PLAN_FILE: Final = folders.FILE_NAME
 OWN_USERS: Final = (ROOT, METRICS_USER)
 """The users whose certificates the directory issues and renews."""
 HOLD_SETTING: Final = "feature_level_max"
@@ -125,7 +125,7 @@ class Directory:
     @classmethod
     def open(cls, path: Path) -> "Directory":
         """Load an existing directory. Raises PlanError."""
-        plan = _read_file(path / PLAN_FILE, Plan, FORMAT)
+        plan = _read_plan(path)
         if plan is None:
             raise PlanError(
                 f"{path / PLAN_FILE} does not exist; give the directory of 'kv cluster init' with --dir. If it is "
@@ -139,7 +139,7 @@ class Directory:
     @classmethod
     def open_for_update(cls, path: Path, recorded: History, token: str) -> "Directory":
         """Load a directory that may lack files, for the cluster with this history and token. Raises PlanError."""
-        plan = _read_file(path / PLAN_FILE, Plan, FORMAT)
+        plan = _read_plan(path)
         directory = cls(path, plan or Plan(ports={}))  # a missing plan is rebuilt below
         directory._load_history()
         if not directory.history.is_related(recorded):
@@ -564,6 +564,16 @@ class Directory:
         _write_file(folder / "kvstore-targets.json", json.dumps(targets).encode() + b"\n", 0o644)
         if not self.prometheus.exists():  # the operator adds an Alertmanager to it
             _write_file(self.prometheus, _PROMETHEUS_CONFIG.encode(), 0o644)
+
+
+def _read_plan(directory: Path) -> Plan | None:
+    """The plan in `directory`; None if it has none. Raises PlanError."""
+    if folders.kind_of(directory) == "local":
+        raise PlanError(
+            f"{directory} holds a cluster on this machine ('kv cluster up'); this command is for separate hosts "
+            "('kv cluster init')"
+        )
+    return _read_file(directory / PLAN_FILE, Plan, FORMAT)
 
 
 def _read_file(path: Path, kind: type[T], known_format: int | None) -> T | None:

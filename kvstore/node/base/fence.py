@@ -17,6 +17,7 @@ import structlog
 
 from kvstore.errors import NotAVoter
 from kvstore.limits import PEER_SILENCE_S_MAX
+from kvstore.model.member_health import REMOVED_FROM_CLUSTER
 from kvstore.model.primitives import Level
 from kvstore.node.base.alarms import DIVERGENCE, DUPLICATE_PROCESS, FENCED, REMOVED, Alarm, Alarms
 
@@ -76,7 +77,7 @@ class Fence:
 
     def set_removed(self, removed: bool) -> None:
         """Fence this node if a member reports that it was `removed` from the cluster; otherwise lift that fence."""
-        self.removed = f"{self._name} was removed from the cluster" if removed else None
+        self.removed = f"{self._name} {REMOVED_FROM_CLUSTER}" if removed else None
         self._update_reason()
         if self.removed:
             self._alarms.set(Alarm(REMOVED, self._name, f"{self.removed}; stop it, and take it out of all endpoints"))

@@ -26,9 +26,11 @@ import structlog
 
 from kvstore import limits
 from kvstore.errors import KvError, Unavailable
+from kvstore.model.member_health import LOST_DATA
 from kvstore.model.membership import majority
 from kvstore.node.base.context import NodeContext
 from kvstore.node.health.overdue_syncs import OverdueSyncs
+from kvstore.node.membership.connections import ANOTHER_DIRECTORY
 from kvstore.node.peer_api import MemberHealth
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.node import RaftNode
@@ -195,6 +197,9 @@ class Health:
 
     def _why_no_leader(self) -> str:
         configuration = self._engine.configuration
+        is_empty = configuration.index == 0 or bool(self._engine.waits_for)
+        if is_empty and any(ANOTHER_DIRECTORY in (self._engine.refusal(name) or "") for name in configuration.names):
+            return f"{self._engine.name} {LOST_DATA}: for the other members, {ANOTHER_DIRECTORY}"
         if configuration.index == 0:  # the node waits to join
             return join_instructions(self._engine)
         if waits_for := self._engine.waits_for:

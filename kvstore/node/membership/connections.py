@@ -38,6 +38,7 @@ REMOVED_LINGER_S: Final = 1.0
 LISTEN_RETRY_S: Final = 1.0
 NO_POSITION: Final = (0, 0)
 ANOTHER_FOUNDING: Final = "the cluster was founded twice"
+ANOTHER_DIRECTORY: Final = "this is another data directory; remove the member and add it again"
 
 
 class AdvertisedAddress(NamedTuple):
@@ -182,8 +183,7 @@ class Connections:
         if identity in ("", peer.identity):
             return None
         return (
-            f"{peer.name} connected with identity {peer.identity}, but the member has {identity}: this is "
-            "another data directory; remove the member and add it again"
+            f"{peer.name} connected with identity {peer.identity}, but the member has {identity}: {ANOTHER_DIRECTORY}"
         )
 
     def _expected_identity(self, peer: Peer) -> str:

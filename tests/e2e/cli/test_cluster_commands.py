@@ -136,9 +136,9 @@ def test_no_leader_in_time_is_exit_code_4(cluster_dir: Path) -> None:
     assert kv("cluster", "up", "--dir", str(cluster_dir)).returncode == 0
     assert kv("cluster", "kill", "n1", "n2", "n3", "--dir", str(cluster_dir)).returncode == 0
 
-    late = kv("cluster", "restart", "n1", "--wait", "1", "--dir", str(cluster_dir))
+    late = kv("cluster", "up", "--wait", "0", "--dir", str(cluster_dir))
     assert (late.returncode, late.stdout) == (4, "")
-    assert "n1" in late.stderr
+    assert "not ready after 0 s: n1" in late.stderr
 
 
 @pytest.mark.parametrize(

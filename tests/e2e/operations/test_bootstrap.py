@@ -49,7 +49,7 @@ async def test_wiped_majority_waits_for_the_surviving_member(kv_cluster: Cluster
         async with AsyncClient([cluster.topology.node(name).http]) as client:
             with pytest.raises((KvError, LocalError)):
                 await client.put(b"kept", b"2", timeout_s=1.5)
-    wait_until_not_ready(cluster, lost, f"waits for {survivor}")
+    wait_until_not_ready(cluster, lost, "has lost its data")
     async with AsyncClient([cluster.topology.node(survivor).http]) as client:
         record = await client.get(b"kept", level="one")
         assert record is not None

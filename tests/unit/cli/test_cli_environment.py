@@ -3,8 +3,6 @@
 import asyncio
 import io
 import json
-import shutil
-import subprocess
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,7 +16,6 @@ from kvcli.transfer.exporter import Exporter
 from kvcluster.topology import FILE_NAME, Topology
 from kvstore.client import KeyPart
 from tests.support.cli.command_tree import COMMAND_TREE, kv
-from tests.support.commands import ROOT, environment
 
 
 @pytest.fixture
@@ -86,37 +83,3 @@ def test_export_escapes_control_characters_on_a_terminal_only(file_format):
     assert shown.replace("\n", "").isprintable()
     assert "\x9b" in piped
     assert file_format == "env" or json.loads(shown) == json.loads(piped)
-
-
-@pytest.mark.parametrize(
-    ("clusters", "variable", "arguments", "used"),
-    [
-        pytest.param(["kv-quickstart"], "", [], "kv-quickstart", id="only the quickstart"),
-        pytest.param(["kv-quickstart"], "", ["--dir", "other"], "", id="flag"),
-        pytest.param(["kv-quickstart"], "./kv-quickstart", [], "./kv-quickstart", id="variable"),
-        pytest.param(["kv-quickstart", "kv-cluster"], "", [], "", id="also the default cluster"),
-        pytest.param(["kv-quickstart", "demo"], "demo", [], "demo", id="variable names another"),
-        pytest.param([], "", [], "", id="no cluster"),
-    ],
-)
-@pytest.mark.parametrize("script", ["down.sh", "status.sh", "kill-leader.sh", "up.sh"])
-def test_the_scripts_find_the_cluster_of_the_quickstart(tmp_path, script, clusters, variable, arguments, used):
-    for name in clusters:
-        (tmp_path / name).mkdir()
-        (tmp_path / name / FILE_NAME).touch()
-
-    # The real scripts, without the installation, and with a `kv` that prints the directory it would use.
-    shutil.copytree(ROOT / "cluster", tmp_path / "cluster", ignore=lambda _, names: set(names) - {script, "setup.sh"})
-    with (tmp_path / "cluster" / "setup.sh").open("a") as setup:
-        setup.write("setup_venv() { :; }\n")
-    program = tmp_path / ".venv" / "bin" / "kv"
-    program.parent.mkdir(parents=True)
-    program.write_text('#!/bin/sh\nprintf %s "$KV_CLUSTER_DIR"\n')
-    program.chmod(0o755)
-
-    env = environment() | ({"KV_CLUSTER_DIR": variable} if variable else {})
-    done = subprocess.run(
-        [f"./cluster/{script}", *arguments], cwd=tmp_path, env=env, capture_output=True, text=True, check=True
-    )
-    assert done.stdout == used
-    assert ("--dir kv-quickstart" in done.stderr) == (len(clusters) == 2)

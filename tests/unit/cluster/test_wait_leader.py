@@ -10,7 +10,7 @@ from kvcluster.topology import Topology
 
 def cluster(directory, running, leaders):
     result = Cluster(Topology.create(directory, 3))
-    result.state = lambda name: "running" if name in running else "dead"
+    result.state = result.condition = lambda name: "running" if name in running else "dead"
     result.leader = Mock(side_effect=leaders)
     return result
 

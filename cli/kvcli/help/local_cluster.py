@@ -1,0 +1,89 @@
+"""Finds the local cluster and the nodes that the arguments of `kv cluster` mean, or says why there are none."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from kvcli import output
+from kvcluster import folders
+from kvcluster.advice import advise, cluster_command
+from kvstore.errors import LocalError
+
+if TYPE_CHECKING:
+    from kvcluster.supervisor import Cluster
+
+LEADER: Final = "leader"
+
+
+def find_directory(given: Path | None, *, or_quickstart: bool = True) -> Path:
+    """The directory that was `given`, or else the default. See `folders.local_folder`."""
+    if given is not None:
+        return given
+
+    directory = folders.local_folder(or_quickstart=or_quickstart)
+    if directory != folders.local_folder(or_quickstart=False):
+        output.message(f"using the cluster in {directory}")
+    return directory
+
+
+def open_cluster(directory: Path) -> "Cluster":
+    """Open the cluster. If there is none, raises BadClusterDirectory with advice on how to start one."""
+    from kvcluster.supervisor import Cluster
+    from kvcluster.topology import BadClusterDirectory
+
+    try:
+        return Cluster.open(directory, output.message)
+    except BadClusterDirectory as error:
+        if not (directory / folders.FILE_NAME).exists():  # otherwise 'up' would not help
+            advise(error, "to start one", cluster_command(directory, "up"))
+        raise
+
+
+def resolve_nodes(cluster: "Cluster", names: Sequence[str]) -> dict[str, str]:
+    """The node that each of `names` stands for. Raises UnknownNode, or NotReady for 'leader' if there is none."""
+    return {name: resolve_node(cluster, name) for name in dict.fromkeys(names)}
+
+
+def resolve_node(cluster: "Cluster", name: str) -> str:
+    """Like `resolve_nodes`, for one name."""
+    from kvcluster.roster import Roster
+    from kvcluster.supervisor import NotReady
+    from kvcluster.topology import UnknownNode
+
+    node = name
+    if name == LEADER:
+        try:
+            node = cluster.wait_leader()
+        except NotReady as error:
+            raise Roster.of(cluster).advise_repair(NotReady(f"{error}; nothing was done")) from None
+
+    if node not in cluster.topology.names and node in Roster.of(cluster).external:
+        subject = f"the leader, {node}," if name == LEADER else node
+        raise UnknownNode(
+            f"{subject} is a member, but runs outside {cluster.topology.directory}: 'kv cluster' does not start or "
+            "stop it"
+        )
+    return cluster.topology.node(node).name
+
+
+@contextmanager
+def advising_on_interrupt(directory: Path) -> Iterator[None]:
+    """After Ctrl-C, say which nodes keep running: they have their own sessions, and do not get the signal."""
+    from kvcluster.supervisor import Cluster
+
+    try:
+        yield
+    except KeyboardInterrupt as interrupt:
+        running = []
+        with suppress(LocalError):  # the cluster was not created yet
+            cluster = Cluster.open(directory)
+            running = [name for name in cluster.topology.names if cluster.state(name) != "dead"]
+
+        if running:
+            verb = "keeps" if len(running) == 1 else "keep"
+            stop = cluster_command(directory, "down")
+            advise(interrupt, f"{', '.join(running)} {verb} running; to stop the cluster", stop)
+        else:
+            advise(interrupt, "no node is running")
+        raise

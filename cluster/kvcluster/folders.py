@@ -1,0 +1,45 @@
+"""Which cluster directory a command means, and which kind of cluster a directory holds.
+
+`kv cluster up` (this machine) and `kv cluster init` (separate hosts) both write a cluster.json, in unrelated formats.
+"""
+
+import json
+import os
+from pathlib import Path
+from typing import Final, Literal
+
+FILE_NAME: Final = "cluster.json"
+DIRECTORY_VARIABLE: Final = "KV_CLUSTER_DIR"
+DEFAULT_DIRECTORY: Final = Path("kv-cluster")
+QUICKSTART_DIRECTORY: Final = Path("kv-quickstart")
+
+Kind = Literal["local", "hosts"]
+
+
+def kind_of(directory: Path) -> Kind | None:
+    """The kind of cluster in `directory`; None if it has no readable cluster.json of either kind."""
+    try:
+        document = json.loads((directory / FILE_NAME).read_bytes())
+    except (OSError, ValueError):
+        return None
+
+    match document:
+        case {"format": _}:
+            return "hosts"
+        case {"version": _}:
+            return "local"
+    return None
+
+
+def local_folder(*, or_quickstart: bool = True) -> Path:
+    """The directory that a command for a local cluster means without --dir. It may hold no cluster.
+
+    That is KV_CLUSTER_DIR, or else ./kv-cluster. With `or_quickstart`, it is ./kv-quickstart if only that has one.
+    """
+    if configured := os.environ.get(DIRECTORY_VARIABLE):
+        return Path(configured)
+
+    has_default = (DEFAULT_DIRECTORY / FILE_NAME).exists()
+    if or_quickstart and not has_default and kind_of(QUICKSTART_DIRECTORY) == "local":
+        return QUICKSTART_DIRECTORY
+    return DEFAULT_DIRECTORY

@@ -1,0 +1,152 @@
+"""Adds and removes the nodes of a local cluster, both in the running cluster and in its directory.
+
+A node is entered in the directory before it becomes a member, and leaves it last. So an interrupted change leaves no
+member that the directory lacks, and can be repeated.
+"""
+
+import itertools
+import time
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from kvcluster import lifecycle, startup
+from kvcluster.advice import advise, cluster_command
+from kvcluster.roster import Roster
+from kvcluster.supervisor import Cluster, NotReady
+from kvcluster.topology import BadClusterDirectory, UnknownNode
+from kvstore.client import Client
+from kvstore.errors import KvError, MembershipRefused
+
+Connect = Callable[[Sequence[str]], Client]
+"""Returns a client that uses only the given endpoints."""
+
+_POLL_S: Final = 0.05
+
+
+def add(cluster: Cluster, connect: Connect, name: str | None, timeout_s: float) -> str:
+    """Add a node, start it, and wait until it votes. Returns its name, by default the first unused one of n1, n2, ...
+
+    `name` may also be a node of the directory that was removed from the cluster, or has lost its data. Raises KvError,
+    LocalError.
+    """
+    topology = cluster.topology
+    is_new = name not in topology.names
+    if is_new and topology.links:
+        raise BadClusterDirectory(f"{topology.directory} has link proxies (--proxy), so its nodes are fixed")
+    roster = _require_majority(cluster, name)
+
+    with connect(_endpoints(roster, without=name)) as client:
+        listed = {member.name: member for member in client.cluster().members}
+        if name in roster.lost:
+            client.remove_member(name, force=True)
+            del listed[name]
+        elif name in listed and (listed[name].voter or name not in roster.members):
+            raise _already_member(roster, name)
+
+        if name is None or is_new:
+            candidates = [name] if name else (f"n{number}" for number in itertools.count(1))
+            name = lifecycle.add_node(cluster, (candidate for candidate in candidates if candidate not in listed))
+        if name not in listed:
+            _add_member(cluster, client, name, is_new=is_new)
+
+        deadline = time.monotonic() + timeout_s
+        cluster.stop(name)  # a former member may still run, and report its removal or its lost data for a moment
+        _start(cluster, name)
+        _wait_until_voter(cluster, client, name, deadline)
+    startup.wait(cluster, [name], max(0.0, deadline - time.monotonic()))
+    return name
+
+
+def remove(cluster: Cluster, connect: Connect, name: str, *, force: bool = False) -> int | None:
+    """Remove a member, stop its node, and delete its files. Raises KvError, LocalError.
+
+    Returns the number of its acknowledged writes at level ONE that are lost, or None if that is unknown. Without
+    `force`, the cluster refuses to lose any.
+    """
+    topology = cluster.topology
+    if topology.links:
+        raise BadClusterDirectory(f"{topology.directory} has link proxies (--proxy), so its nodes are fixed")
+    if topology.names == [name]:
+        purge = cluster_command(topology.directory, "down", "--purge")
+        raise advise(MembershipRefused(f"{name} is the only node"), f"to delete the whole cluster: {purge}")
+    if name not in topology.names and name not in Roster.of(cluster).external:
+        raise UnknownNode(f"no node {name!r} in {topology.directory}; there are {', '.join(topology.names)}")
+    roster = _require_majority(cluster, name)
+
+    with connect(_endpoints(roster, without=name)) as client:
+        try:
+            # The writes of a node that has lost its data are gone already.
+            lost_writes = client.remove_member(name, force=force or name in roster.lost)
+        except MembershipRefused as refusal:
+            if refusal.detail != f"{name} is not a member":
+                roster.advise_repair(refusal, ignore=_if_lost(roster, name))
+                if "by force" in refusal.detail:
+                    advise(refusal, "or, to give those writes up, add --force")
+                raise
+            lost_writes = 0
+
+    if name in topology.names:
+        lifecycle.delete_node(cluster, name)
+    return lost_writes
+
+
+def _require_majority(cluster: Cluster, name: str | None) -> Roster:
+    """The roster. Raises NotReady if the change of the member `name` cannot be committed."""
+    roster = Roster.of(cluster)
+    if not roster.has_majority:
+        problem = f"there is {roster.describe_majority()}"
+    elif all(map(roster.is_cut_off, roster.voters_up)):
+        problem = "no majority is connected"
+    else:
+        return roster
+    error = NotReady(f"members change only in a running cluster, and {problem}. Nothing was changed")
+    raise roster.advise_repair(error, ignore=_if_lost(roster, name))
+
+
+def _if_lost(roster: Roster, name: str | None) -> list[str]:
+    """`[name]` if the change itself will deal with that node's lost data, so that it needs no advice."""
+    return [] if roster.has_lost_majority else [lost for lost in roster.lost if lost == name]
+
+
+def _endpoints(roster: Roster, *, without: str | None) -> list[str]:
+    """The URLs of the members that can take a request, except `without` if there are others.
+
+    Only running nodes count: the port of a dead one may belong to another cluster, such as the original of a copy.
+    """
+    unusable = {*roster.down, *roster.refused}
+    names = [name for name in roster.members if name not in unusable and not roster.is_cut_off(name)]
+    names.sort(key=lambda name: name in roster.not_ready)
+    others = [name for name in names if name != without]
+    return [roster.topology.node(name).http for name in others or names]
+
+
+def _already_member(roster: Roster, name: str) -> MembershipRefused:
+    refusal = MembershipRefused(f"{name} is a member already")
+    if name in roster.down:
+        advise(refusal, f"to start it: {cluster_command(roster.topology.directory, 'up', name)}")
+    return refusal
+
+
+def _add_member(cluster: Cluster, client: Client, name: str, *, is_new: bool) -> None:
+    try:
+        client.add_member(name, cluster.topology.node(name).peer)
+    except KvError as error:
+        if is_new and error.outcome == "not_applied":
+            lifecycle.delete_node(cluster, name)
+        else:
+            advise(error, "to finish the change", cluster_command(cluster.topology.directory, "add", name))
+        raise
+
+
+def _start(cluster: Cluster, name: str) -> None:
+    with startup.advising_on_taken_port(cluster, [name]):
+        cluster.launch([name])
+
+
+def _wait_until_voter(cluster: Cluster, client: Client, name: str, deadline: float) -> None:
+    while not any(member.name == name and member.voter for member in client.cluster().members):
+        cluster.check_alive([name])
+        if time.monotonic() >= deadline:
+            error = NotReady(f"{name} was added and runs, but has not caught up yet. It will vote once it has")
+            raise Roster.of(cluster).advise_repair(error)
+        time.sleep(_POLL_S)

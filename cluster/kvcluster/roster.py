@@ -1,0 +1,231 @@
+"""Compares the nodes of a cluster directory with the members that the running cluster reports.
+
+They differ after `kv member add` and `kv member remove`. The directory keeps no second list that could go out of date.
+"""
+
+from collections.abc import Collection
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from kvcluster import faults, probe
+from kvcluster.advice import advise, cluster_command
+from kvcluster.topology import Topology
+from kvstore.model.member_health import LOST_DATA, REMOVED_FROM_CLUSTER
+from kvstore.model.membership import majority
+
+if TYPE_CHECKING:
+    from kvcluster.supervisor import Cluster, Condition
+
+E = TypeVar("E", bound=BaseException)
+
+_NO_MEMBERS: Final[dict[str, Any]] = {"members": []}
+
+
+@dataclass(frozen=True)
+class Roster:
+    """The nodes and members of a cluster at one moment.
+
+    `conditions` has every node of the directory. `not_ready` has the reason of each running node that is not ready.
+    `views` has the `probe.leadership_view` of each node that responds. `cut_links` are the stalled and reset links.
+    """
+
+    topology: Topology
+    conditions: "dict[str, Condition]"
+    not_ready: dict[str, str]
+    views: dict[str, dict[str, Any]]
+    cut_links: frozenset[faults.Pair] = frozenset()
+
+    @classmethod
+    def of(cls, cluster: "Cluster") -> "Roster":
+        """Probe the running nodes of `cluster`."""
+        topology = cluster.topology
+        conditions = {name: cluster.condition(name) for name in topology.names}
+        running = [name for name in topology.names if conditions[name] == "running"]
+
+        def readiness(name: str) -> str | None:
+            return probe.readiness_error(topology.node(name), topology.addresses(name))
+
+        with ThreadPoolExecutor(len(topology.nodes)) as pool:
+            reasons = pool.map(readiness, running)
+            views = {name: view for name, view in cluster.views().items() if view is not None}
+            not_ready = {name: reason for name, reason in zip(running, reasons, strict=True) if reason is not None}
+
+        links = []
+        with suppress(faults.NoProxies):
+            links = faults.faulty_links(topology)
+        cut_links = frozenset((link["from"], link["to"]) for link in links if link["state"] != "open")
+        return cls(topology, conditions, not_ready, views, cut_links)
+
+    # -- who is a member
+
+    @property
+    def members(self) -> list[str]:
+        """The nodes of the directory that are not known to be `removed`."""
+        return [name for name in self.topology.names if not self._is_removed(name)]
+
+    @property
+    def removed(self) -> list[str]:
+        """The nodes of the directory that are not members, according to the leader or to the node itself."""
+        return [name for name in self.topology.names if self._is_removed(name)]
+
+    @property
+    def external(self) -> dict[str, dict[str, Any]]:
+        """The members that run outside the directory, by name, with their entries in the newest view."""
+        own = self.members
+        return {
+            name: entry
+            for name, entry in self._listed.items()
+            # Only the leader's list is sure to be current. Another may still have a member that is long gone.
+            if name not in own and (self._is_from_leader or (name not in self.conditions and entry.get("reachable")))
+        }
+
+    @property
+    def endpoints(self) -> list[str]:
+        """The URLs of all members, as far as they are known."""
+        own = [self.topology.node(name).http for name in self.members]
+        return own + [entry["http"] for entry in self.external.values() if entry.get("http")]
+
+    def apply_to(self, description: dict[str, Any]) -> dict[str, Any]:
+        """The result of `Cluster.describe` or `Cluster.status`, corrected for the real members.
+
+        A removed node has the role "removed", and is left out where there are no roles. An external member has the
+        state "external", and null for all that only the directory knows.
+        """
+        fields = description["nodes"][0].keys()
+        nodes = []
+        for node in description["nodes"]:
+            if node["name"] in self.members:
+                nodes.append(node | {"role": None} if "role" in fields and node["name"] in self.refused else node)
+            elif "role" in fields:
+                nodes.append(node | {"role": "removed"})
+
+        for entry in self.external.values():
+            known = entry | {"state": "external", "role": entry.get("role") if entry.get("reachable") else None}
+            nodes.append({field: known.get(field) for field in fields})
+        return description | {"endpoints": self.endpoints, "nodes": nodes}
+
+    def _is_removed(self, name: str) -> bool:
+        says_so = self._says(name, REMOVED_FROM_CLUSTER)
+        if not self._is_from_leader:
+            return says_so
+        if name not in self._listed:
+            return True
+
+        # Its name is listed: either it has just been added again, or a member at another address has taken the name.
+        peer = self._listed[name].get("peer")
+        return says_so and peer is not None and peer not in self.topology.addresses(name)
+
+    def _says(self, name: str, phrase: str) -> bool:
+        return phrase in self.not_ready.get(name, "")
+
+    @property
+    def _newest_view(self) -> dict[str, Any]:
+        def recency(view: dict[str, Any]) -> tuple[int, bool, int]:
+            return view["term"], view["leader"] == view["node"], view.get("commit_index", 0)
+
+        views = [view for name, view in self.views.items() if not self._says(name, REMOVED_FROM_CLUSTER)]
+        return max(views, key=recency, default=_NO_MEMBERS)
+
+    @property
+    def _is_from_leader(self) -> bool:
+        view = self._newest_view
+        return view is not _NO_MEMBERS and view["leader"] == view["node"]
+
+    @property
+    def _listed(self) -> dict[str, dict[str, Any]]:
+        return {entry["name"]: entry for entry in self._newest_view["members"]}
+
+    # -- what keeps members from serving
+
+    @property
+    def refused(self) -> list[str]:
+        """The running members whose data directory is a new one, which the others refuse."""
+        return [name for name in self.members if self._says(name, LOST_DATA)]
+
+    @property
+    def lost(self) -> list[str]:
+        """The members that have lost their data: the `refused` ones, and stopped voters whose directory is empty."""
+        has_had_election = self._newest_view.get("term", 0) > 0
+        wiped = [name for name in self.voters if name in self.down and not self.topology.has_data(name)]
+        return [name for name in self.members if name in self.refused or (has_had_election and name in wiped)]
+
+    @property
+    def down(self) -> list[str]:
+        """The members that are stopped, dead or paused."""
+        return [name for name in self.members if self.conditions[name] != "running"]
+
+    @property
+    def voters(self) -> list[str]:
+        """The voters in the newest view, or else all members."""
+        return [name for name, entry in self._listed.items() if entry.get("voter", True)] or self.members
+
+    @property
+    def voters_up(self) -> list[str]:
+        """The voters that may vote. One outside the directory counts, since its process is unknown."""
+        unable = {*self.down, *self.refused}
+        return [name for name in self.voters if name not in unable]
+
+    @property
+    def voters_needed(self) -> int:
+        """How many voters an election needs: a majority, but all of them for the first one."""
+        is_new = self._newest_view.get("term") == 0
+        return len(self.voters) if is_new else majority(len(self.voters))
+
+    @property
+    def has_majority(self) -> bool:
+        """Whether enough voters run to elect a leader."""
+        return len(self.voters_up) >= self.voters_needed
+
+    @property
+    def has_lost_majority(self) -> bool:
+        """Whether too few voters still have their data to elect a leader."""
+        return len(set(self.voters) - set(self.lost)) < majority(len(self.voters))
+
+    def is_cut_off(self, name: str) -> bool:
+        """Whether cut links separate the node from a majority of the voters, or from a leader that has one."""
+        if not self.cut_links:
+            return False
+
+        def reaches_majority(node: str) -> bool:
+            return sum(self._is_linked(node, voter) for voter in self.voters_up) >= self.voters_needed
+
+        leader = self._newest_view.get("leader")
+        if leader in self.voters_up and reaches_majority(leader):
+            return not self._is_linked(name, leader)
+        return not reaches_majority(name)
+
+    def _is_linked(self, one: str, other: str) -> bool:
+        return self.cut_links.isdisjoint([(one, other), (other, one)])
+
+    # -- advice
+
+    def describe_majority(self) -> str:
+        """A phrase for a cluster that lacks a majority."""
+        return f"no majority: {self.voters_needed} of {len(self.voters)} voters must run, not {len(self.voters_up)}"
+
+    def advise_repair(self, error: E, *, ignore: Collection[str] = ()) -> E:
+        """Add the advice that brings back all members but those to `ignore`, and return `error`."""
+        if self.cut_links:
+            heal = cluster_command(self.topology.directory, "heal")
+            advise(error, "links between the nodes are cut; restore them", heal)
+        return self.advise_start(error, [name for name in (*self.down, *self.refused) if name not in ignore])
+
+    def advise_start(self, error: E, names: Collection[str]) -> E:
+        """Add the advice that makes these nodes running members, and return `error`."""
+        directory = self.topology.directory
+        lost = [name for name in names if name in self.lost]
+        removed = [name for name in names if name in self.removed]
+        if stopped := [name for name in names if name not in lost + removed]:
+            advise(error, f"start {', '.join(stopped)}", cluster_command(directory, "up", *stopped))
+
+        if lost and self.has_lost_majority:
+            advise(error, "no majority has its data; to recover the rest, see docs/runbooks/majority-lost.md")
+            return advise(error, f"to start over instead: {cluster_command(directory, 'down', '--purge')}")
+        for name in lost:
+            text = f"let {name} join again, giving up any writes at level one that only it held"
+            advise(error, text, cluster_command(directory, "add", name))
+        for name in removed:
+            advise(error, f"let {name} join again", cluster_command(directory, "add", name))
+        return error
