@@ -12,6 +12,7 @@ from kvstore.node.gossip.subscriber_reports import SUBSCRIBERS_REPORT_ITEMS_MAX
 from kvstore.node.local.subscriber_counts import THIS_PROCESS
 from kvstore.testing.network import SimNetwork
 from tests.support.long_cases import long_except
+from tests.support.store.failover import enable_auth
 from tests.support.store.linked_cluster import LinkedCluster
 from tests.support.store.sim_levels import ALL, ONE, QUORUM, start_write
 
@@ -31,15 +32,22 @@ def cluster():
 
 
 @pytest.mark.parametrize(
-    ("seen_by", "link"),
+    ("seen_by", "link", "auth"),
     long_except(
-        product(RESETS, LINKS),
-        [("dialer", "from the leader"), ("listener", "from a follower"), ("both ends", "to a follower")],
+        product(RESETS, LINKS, [False, True]),
+        [
+            ("dialer", "from the leader", False),
+            ("listener", "from a follower", False),
+            ("both ends", "to a follower", False),
+            ("both ends", "to the leader", True),
+        ],
     ),
 )
-def test_reset_delays_a_request_by_about_an_election_timeout_at_most(cluster, seen_by, link):
+def test_reset_delays_a_request_by_about_an_election_timeout_at_most(cluster, seen_by, link, auth):
     _, follower, _ = cluster.voters
     cluster.run(cluster.call(follower, lambda node: node.write(commands.grant(600_000), timeout_s=1.0)))
+    if auth:
+        enable_auth(cluster)
     cluster.run_for(3.0)
     timeout_s = cluster.settings.election_s_max + 20 * ROUND_TRIP_S
     kinds = {

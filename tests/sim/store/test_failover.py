@@ -15,7 +15,7 @@ from kvstore.testing.workers import SimClusterWithWorkers
 from tests.support.long_cases import long_except
 from tests.support.servers.raw_writes import CANCEL, RawClient, writes_of
 from tests.support.servers.simulated_site import Site
-from tests.support.store.failover import BRIEF_EVENTS, EVENTS, new_cluster
+from tests.support.store.failover import BRIEF_EVENTS, EVENTS, enable_auth, new_cluster
 from tests.support.store.sick_nodes import use_fast_hash
 from tests.support.store.sim_levels import QUORUM, new_lease, start_write
 
@@ -29,8 +29,10 @@ IN_FLIGHT_S = 0.1
 @pytest.mark.long
 @pytest.mark.parametrize("event", EVENTS)
 @pytest.mark.parametrize("role", ["leader", "follower"])
-@pytest.mark.parametrize(("voters", "round_trip_s"), [(3, 0.002), (3, 0.02), (5, 0.002)])
-def test_no_request_fails_under_load(voters, round_trip_s, role, event):
+@pytest.mark.parametrize(
+    ("voters", "round_trip_s", "auth"), [(3, 0.002, False), (3, 0.02, False), (3, 0.02, True), (5, 0.002, False)]
+)
+def test_no_request_fails_under_load(voters, round_trip_s, auth, role, event):
     cluster = new_cluster(voters, round_trip_s)
     cluster.start_all()
     cluster.run_for(3.0)
@@ -39,6 +41,8 @@ def test_no_request_fails_under_load(voters, round_trip_s, role, event):
     others = sorted(cluster.names, key=lambda name: name != leader)
     victim = others.pop(0 if role == "leader" else 1)
     lease = cluster.run(cluster.call(leader, lambda node: new_lease(node, 60_000, timeout_s=5.0)))
+    if auth:
+        enable_auth(cluster)
     acknowledged = {}
 
     async def put(name, key):

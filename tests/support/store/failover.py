@@ -1,5 +1,8 @@
 """Simulated clusters with the default timeouts, and the single events that a majority must hide from its clients."""
 
+from kvstore import limits
+from kvstore.model import commands
+from kvstore.model.auth import AUTH_ENABLE
 from kvstore.raft.context import RaftSettings
 from kvstore.testing.cluster import SimCluster, silence_logs
 
@@ -14,6 +17,22 @@ def new_cluster(voters=3, round_trip_s=0.002, kind=SimCluster, **settings):
     cluster.network.delay_s = (round_trip_s / 2, round_trip_s / 2)
     cluster.sync_s = dict.fromkeys(names, 0.005)
     return cluster
+
+
+def enable_auth(cluster):
+    """From now on, puts and deletes at the running nodes carry the auth revision, as those of every protocol do."""
+    enable = commands.auth(AUTH_ENABLE, bytes(limits.SIGNING_KEY_BYTES), b"hash")
+    revision = cluster.run(
+        cluster.call(cluster.leader(), lambda node: node.write(enable, timeout_s=5.0))
+    ).result.revision
+    cluster.run_for(0.5)
+
+    for process in cluster.processes.values():
+
+        def submit(pending, ops, *arguments, submit=process.node.submit):
+            submit(pending, [commands.checked(op, revision) for op in ops], *arguments)
+
+        process.node.submit = submit
 
 
 def _stall(cluster, name, _others):
