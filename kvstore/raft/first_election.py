@@ -32,10 +32,11 @@ UNREACHABLE_AFTER_S: Final = 2.0
 class FirstElection:
     """Keeps a node with an empty directory from voting until all other founders have reported an empty log.
 
-    `record_join` durably marks the directory as one that has joined an existing cluster.
+    `record_join` durably marks the directory as one that has joined an existing cluster. `founds` is false if it has
+    that mark already, or was restored from a backup.
     """
 
-    def __init__(self, context: Context, record_join: Callable[[], None], *, incomplete: bool) -> None:
+    def __init__(self, context: Context, record_join: Callable[[], None], *, founds: bool, incomplete: bool) -> None:
         journal = context.journal
         self._context = context
         self._record_join = record_join
@@ -45,7 +46,7 @@ class FirstElection:
         is_empty = journal.last_index == 1 and journal.term == 0 and journal.configuration.index == 1
         self._missing = set(journal.configuration.voters) - {context.name} if is_empty else set()
         """The founders that have not reported an empty log yet."""
-        self._founds = is_empty  # until `join`
+        self._founds = founds  # until `join`
         self._may_have_logs: set[str] = set()  # members that were reachable, and have not reported an empty log
         self._skips_unreachable_from_s = math.inf  # never, unless `incomplete`
 
@@ -58,8 +59,8 @@ class FirstElection:
     def is_founder(self) -> bool:
         """Whether this node and all other founders started with empty data directories, as a new cluster.
 
-        If so, this node cannot have voted before. Otherwise it may be a member that has lost its disk, and with it the
-        record of its votes.
+        If so, no other directory has had its name. Otherwise it may be a member that has lost its disk, and with it
+        its votes and acknowledged entries.
         """
         return self._founds and not self.waits_for
 

@@ -169,6 +169,10 @@ class Engine(Protocol):
         """Highest index applied."""
 
     @property
+    def applied_configuration(self) -> Configuration:
+        """The configuration as of the last applied entry."""
+
+    @property
     def is_listed(self) -> bool:
         """Whether the configuration in effect lists this data directory, and not merely its name."""
 

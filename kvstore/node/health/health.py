@@ -100,9 +100,10 @@ class Health:
             return self._diagnosis()
 
         # A node is ready only once it is registered. Then it can serve level ONE after a restart without any peer.
-        own = self._engine.configuration.member(self._engine.name)
-        if own is not None and not own.identity:
-            return "the leader has not registered this node's data directory yet"
+        for configuration in (self._engine.configuration, self._engine.applied_configuration):
+            own = configuration.member(self._engine.name)
+            if own is not None and not own.identity:
+                return "the leader has not registered this node's data directory yet"
         return None
 
     def report(self) -> MemberHealth:

@@ -2,17 +2,20 @@
 
 The log does not notify a removed member. It would keep acknowledging writes that are never replicated, and serving
 reads that miss later writes at ALL. So the leader retires it first; it responds with the number of writes it has
-left. If it is not removed after all, it resumes when RETIREMENT_TIMEOUT_S has passed and it has a leader; a removed
-member never has one. Retirement survives a restart, because the member may have been removed meanwhile.
+left. Retirement survives a restart, because the member may have been removed meanwhile.
+
+The removal may fail, or the member may be added again. So it resumes once RETIREMENT_TIMEOUT_S has passed and it has
+caught up with a leader, which a removed member never has. Its log then shows whether it is a voter.
 """
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
 import structlog
 
-from kvstore.errors import StorageFull
+from kvstore.errors import KvError
 from kvstore.node import peer_api
 from kvstore.node.base.calls import CALL_ERRORS
 from kvstore.node.base.context import NodeContext
@@ -20,12 +23,15 @@ from kvstore.node.base.request_timeouts import Expired
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.peer_api import RetireRequest, RetireResponse
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger()
 
 
 RETIREMENT_TIMEOUT_S: Final = 30.0
 DRAIN_S_MAX: Final = 1.0
+_CATCH_UP_S_MAX: Final = 1.0
+_RETRY_S: Final = 0.02
 
 
 class Retirement:
@@ -34,27 +40,16 @@ class Retirement:
     On the leader, this class sends the request to retire. On the member, it handles that request.
     """
 
-    def __init__(self, context: NodeContext, drains: Drains, hints: HintLog) -> None:
+    def __init__(
+        self, context: NodeContext, drains: Drains, hints: HintLog, catch_up: Callable[[float], Awaitable[None]]
+    ) -> None:
         self._context = context
         self._drains = drains
         self._hints = hints
-        self._until = context.deadline_in(0.0)
+        self._catch_up = catch_up
+        self._until = context.deadline_in(0.0)  # until then, the removal may still be committed
+        self._tasks = Tasks("end of retirement", context.loop)
         context.calls.serve(peer_api.RETIRE, self._serve_retire_call)
-
-    @property
-    def retired(self) -> bool:
-        """Whether this member has stopped serving level ONE."""
-        hints = self._hints
-        if not hints.retired:
-            return False
-        if self._context.loop.time() <= self._until:
-            return True  # the removal may still be committed
-        if self._context.engine.leader is None:
-            return True  # it may have been removed, and would then acknowledge writes that are never replicated
-
-        with suppress(StorageFull):
-            hints.retire(False)
-        return hints.retired
 
     async def retire(self, name: str, deadline: float) -> int | None:
         """Make the member `name` stop serving level ONE.
@@ -73,6 +68,7 @@ class Retirement:
         self._until = self._context.deadline_in(RETIREMENT_TIMEOUT_S)
         durable: asyncio.Future[None] = self._context.loop.create_future()
         self._hints.retire(True, lambda: None if durable.done() else durable.set_result(None))
+        self.end_when_due()
         # A restart that forgot the flag would accept writes again, after the leader has counted them.
         await self._context.deadlines.wait(durable, deadline)
 
@@ -84,3 +80,28 @@ class Retirement:
 
     async def _serve_retire_call(self, _peer: str, _request: RetireRequest) -> RetireResponse:
         return RetireResponse(await self._retire_this_node(self._context.deadline_in(RETIREMENT_TIMEOUT_S)))
+
+    def end_when_due(self) -> None:
+        """If this member has retired, let it resume as soon as it may. Call this whenever its leader changes."""
+        if self._hints.retired:
+            self._tasks.start_unless_running(self._resume)
+
+    async def _resume(self) -> None:
+        context = self._context
+        engine = context.engine
+        while self._hints.retired and engine.leader is not None:
+            if (until := self._until) > context.loop.time():
+                await asyncio.sleep(until - context.loop.time())
+                continue
+
+            with suppress(KvError):
+                await self._catch_up(context.deadline_in(_CATCH_UP_S_MAX))
+                # After a power loss, an older configuration would list this member as a voter again.
+                is_durable = engine.has_stored(engine.name, engine.configuration.index)
+                if is_durable and until == self._until and engine.leader is not None:
+                    self._hints.retire(False)
+            await asyncio.sleep(_RETRY_S)
+
+    def close(self) -> None:
+        """Stop waiting for the end of a retirement."""
+        self._tasks.cancel()

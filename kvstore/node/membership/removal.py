@@ -120,9 +120,7 @@ class RemovalCheck:
             return 0
 
         index = self._engine.applied_index
-        configuration = self._engine.configuration
-        if configuration.index > index:
-            configuration = self._engine.configuration_at(index)
+        configuration = self._engine.applied_configuration
         if not 1 < configuration.index <= index:
             return 0  # it comes from this node's settings, or from a snapshot that is not installed yet
 

@@ -6,7 +6,6 @@ import pytest
 
 from kvstore.errors import DeadlineExceeded, Divergence, IdempotencyConflict, KvError, NotAVoter
 from kvstore.model import commands, steps, transactions, txn_steps
-from kvstore.model.membership import Configuration
 from kvstore.model.primitives import Stamp
 from kvstore.node import peer_api
 from kvstore.node.hinted.retirement import RETIREMENT_TIMEOUT_S
@@ -132,19 +131,6 @@ def test_removed_member_refuses_reads_at_level_one(cluster) -> None:
     cluster.run_for(2.0)
     with pytest.raises(KvError):
         value(cluster, near, b"k", ONE)
-
-
-def test_node_is_no_voter_under_another_directorys_identity(cluster) -> None:
-    """A member that was wiped, removed and added again finds its former identity as a voter in the log."""
-    _, near, _ = leader_and_followers(cluster)
-    node = running(cluster, near)
-    configuration = node.engine.configuration
-    assert node._status.is_voter_in(configuration)
-
-    members = tuple(
-        member._replace(identity="other") if member.name == near else member for member in configuration.members
-    )
-    assert not node._status.is_voter_in(Configuration(configuration.index, members))
 
 
 def test_a_node_without_its_hint_log_refuses_to_start(cluster) -> None:

@@ -114,3 +114,19 @@ def test_learner_that_is_promoted_before_it_retires_is_removed(cluster):
 
     assert finish_removal() == 0
     assert name not in voters(cluster)
+
+
+def test_removal_is_refused_if_its_member_has_restarted_and_acknowledged_a_write(cluster):
+    leader, name, _ = leader_and_followers(cluster)
+    finish = pause_removal(cluster, name, after="retire")
+    cluster.kill(name)
+    cluster.start(name)
+    cluster.run_for(1.0)
+
+    cluster.network.block(name, leader)
+    write_one(cluster, name, b"k", b"v")
+    with pytest.raises(MembershipRefused, match="restarted"):
+        finish()
+
+    heal(cluster)
+    assert value(cluster, leader, b"k") == b"v"

@@ -18,7 +18,7 @@ def empty_node(*, incomplete: bool = False) -> tuple[LabNode, FirstElection]:
     """One of three nodes, with an empty directory and no handshake from any peer yet."""
     lab = Lab("n1", "n2", "n3")
     node = LabNode(lab, "n1", SimDisk())
-    return node, FirstElection(node.member._context, lambda: None, incomplete=incomplete)
+    return node, FirstElection(node.member._context, lambda: None, founds=True, incomplete=incomplete)
 
 
 def test_empty_node_waits_until_all_peers_report_no_log() -> None:
@@ -63,7 +63,7 @@ def test_node_that_has_voted_does_not_wait() -> None:
     lab = Lab("n1", "n2", "n3")
     node = LabNode(lab, "n1", SimDisk())
     node.journal.set_term(1, voted_for="n2")
-    assert not FirstElection(node.member._context, lambda: None, incomplete=False).must_wait
+    assert not FirstElection(node.member._context, lambda: None, founds=True, incomplete=False).must_wait
 
 
 def test_waiting_node_neither_votes_nor_adopts_terms() -> None:

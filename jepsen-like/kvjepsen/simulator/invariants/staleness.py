@@ -1,7 +1,7 @@
 """Contact is no evidence of freshness. Reads with a staleness bound and readiness both rest on that.
 
-- R15: After a keepalive, a follower's state counts as no fresher than its last append, and a leader's as no fresher
-  than a majority's replies to appends.
+- R15: After a keepalive, a node's state counts as no fresher than its last append, or than a majority's replies to
+  the appends that it has sent as a leader.
 - R17: The same holds after a busy report.
 """
 
@@ -41,8 +41,7 @@ class StalenessRules(Observer):
             return
 
         since_s = self.process.loop.time() - staleness_s - _ROUNDING_S
-        if self.engine.leadership is None:
-            if self._last_append_s < since_s:
-                self.fail(rule, f"reports a staleness of {staleness_s:.6f} s, but its last append is older")
-        elif not self.is_majority_with([peer for peer, at_s in self._last_reply_s.items() if at_s >= since_s]):
-            self.fail(rule, f"reports a staleness of {staleness_s:.6f} s, but a majority's replies are older")
+        replied = [peer for peer, at_s in self._last_reply_s.items() if at_s >= since_s]
+        if self._last_append_s < since_s and not self.is_majority_with(replied):
+            older = "its last append is" if self.engine.leadership is None else "a majority's replies are"
+            self.fail(rule, f"reports a staleness of {staleness_s:.6f} s, but {older} older")

@@ -7,19 +7,51 @@ import pytest
 from kvstore.model.membership import Configuration, Member
 from kvstore.node.hinted.voter_status import VoterStatus
 
+FOUNDER = Member("n1", peer="", http="", voter=True, identity="")
+VOTER = FOUNDER._replace(identity="own")
+LEARNER = VOTER._replace(voter=False)
+OTHER = VOTER._replace(name="n2")
+
+
+def status_after(*entries, is_founder, commit_index=1):
+    """The status of n1, whose log has one configuration for each of `entries`. Only the first is applied."""
+    log = [Configuration(index, (member,)) for index, member in enumerate(entries, 1)]
+    opened = Mock(journal=Mock(commit_index=1, configuration=log[-1]))
+    opened.identity.name = "n1"
+    opened.identity.identity = "own"
+    engine = Mock(configuration=log[-1], applied_index=1, is_founder=is_founder)
+    engine.configuration_at = lambda index: log[index - 1]
+
+    status = VoterStatus(Mock(engine=engine), opened, Mock(retired=False))
+    opened.journal.commit_index = commit_index
+    return status
+
 
 @pytest.mark.parametrize("is_founder", [False, True])
 @pytest.mark.parametrize("identity", ["own", "other", ""])
 @pytest.mark.parametrize("role", ["voter", "learner", "absent"])
 def test_only_a_voter_with_its_own_directory_serves(role, identity, is_founder):
     member = Member("n2" if role == "absent" else "n1", peer="", http="", voter=role != "learner", identity=identity)
-    configuration = Configuration(1, (member,))
-    opened = Mock(journal=Mock(commit_index=1))
-    opened.identity.name = "n1"
-    opened.identity.identity = "own"
-    opened.journal.configuration = configuration
-    context = Mock(engine=Mock(configuration=configuration, is_founder=is_founder))
 
-    status = VoterStatus(context, opened, Mock(retired=False), configuration)
+    status = status_after(member, is_founder=is_founder)
+
     owns_entry = identity == "own" or (is_founder and not identity)
     assert status.serves_level_one == (role == "voter" and owns_entry)
+
+
+@pytest.mark.parametrize(
+    ("entries", "is_founder", "serves_from"),
+    [
+        pytest.param([FOUNDER, VOTER], True, 1, id="founder is registered"),
+        pytest.param([FOUNDER, VOTER], False, 2, id="empty directory is registered"),
+        pytest.param([LEARNER, VOTER, VOTER], False, 2, id="another change follows the promotion"),
+        pytest.param([VOTER, OTHER, LEARNER, VOTER], True, 4, id="founder is removed and promoted again"),
+        pytest.param([LEARNER, VOTER, OTHER, LEARNER, VOTER], False, 5, id="promoted twice"),
+    ],
+)
+def test_node_serves_once_the_entry_that_made_it_a_voter_is_committed(entries, is_founder, serves_from):
+    for commit_index in range(1, len(entries) + 1):
+        status = status_after(*entries, is_founder=is_founder, commit_index=commit_index)
+
+        assert status.serves_from == serves_from
+        assert status.serves_level_one == (commit_index >= serves_from)
