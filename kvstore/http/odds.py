@@ -106,7 +106,7 @@ GET_ODDS: Final = Operation(ODDS, {200: Response("A row for each number of nodes
 
 
 async def get_odds(services: Services, request: Request, raw_key: str, query: str) -> Answer:
-    """How likely clusters serve each level while nodes are down with some chance, beside the documented formula."""
+    """How likely clusters serve each level if nodes fail at random. `documented`: that no majority fails."""
     params = ODDS.parse(query)
     nodes = NODES.of(params)
     p = P.of(params)

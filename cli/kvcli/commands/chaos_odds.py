@@ -5,7 +5,6 @@ import json
 import math
 import shlex
 import time
-from collections.abc import Iterable, Sequence
 from decimal import Decimal
 from functools import partial
 from pathlib import Path
@@ -15,11 +14,11 @@ import click
 
 from kvcli import output
 from kvcli.commands.chaos_run import check_mutant, listed_mutants, reject_endpoints_flag
+from kvcli.display import odds_result
 from kvcli.display.progress import Progress
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, output_mode
-from kvcli.output import Mode
 from kvcli.parsing.odds_options import (
     check_zone_options,
     forbid_with,
@@ -173,7 +172,7 @@ def odds(
         if out is not None:
             _write_files(document, out)
 
-    _print_result(document, out)
+    odds_result.print_availability(document, out)
     return _exit_code(document)
 
 
@@ -247,7 +246,7 @@ def _try_combinations(
             _write_report(out, document, render_page(document))
 
     summary = (*problem_lines(document), *document["setup_failures"], conclusion(document))
-    _print_table(document, COLUMNS, table_rows(document), summary, out)
+    odds_result.print_table(document, COLUMNS, table_rows(document), summary, out)
     return _exit_code(document)
 
 
@@ -279,7 +278,7 @@ def _try_disk_losses(
         document = results.document(_command())
         if out is not None:
             _write_report(out, document, render_page(document))
-    _print_table(document, COLUMNS, table_rows(document), summary_lines(document), out)
+    odds_result.print_table(document, COLUMNS, table_rows(document), summary_lines(document), out)
     return _exit_code(document)
 
 
@@ -288,25 +287,6 @@ def _write_report(out: Path, document: dict[str, Any], page: str) -> None:
 
     write_atomically(out / "odds.json", json.dumps(document, indent=1) + "\n")
     write_atomically(out / "odds.html", page)
-
-
-def _print_table(
-    document: dict[str, Any], columns: Sequence[str], rows: list[list[str]], summary: Sequence[str], out: Path | None
-) -> None:
-    mode = output_mode()
-    if mode in (Mode.JSON, Mode.RAW):
-        output.write_json(document)
-        return
-    output.write_rows(columns, rows, mode)
-    _print_summary(summary, out)
-
-
-def _print_summary(lines: Iterable[str], out: Path | None) -> None:
-    """Say where the HTML report is, and print `lines`, which end with the verdict."""
-    output.flush()
-    output.message("for an HTML report, add --out DIR" if out is None else f"the report is in {out / 'odds.html'}")
-    for line in lines:
-        output.message(line)
 
 
 def _stages(planned: "list[Trial]", budget_s: float) -> "list[tuple[list[Trial], float]]":
@@ -451,20 +431,3 @@ def _write_files(document: dict[str, Any], out: Path) -> None:
     _write_report(out, document, render_page(document))
     if document["cells"]:
         write_atomically(out / "odds.svg", render_svg(document))
-
-
-def _print_result(document: dict[str, Any], out: Path | None) -> None:
-    from kvjepsen.odds import tables
-
-    mode = output_mode()
-    if mode in (Mode.JSON, Mode.RAW):
-        output.write_json(document)
-        return
-
-    for table in (*tables.count_tables(document), *tables.availability_tables(document["cells"])):
-        output.write_line(f"{table.title}:")
-        output.write_rows(table.columns, table.rows, mode)
-        output.write_line("")
-    if document["over_time"]:
-        output.write_rows(tables.OVER_TIME_COLUMNS, tables.over_time_rows(document["over_time"]), mode)
-    _print_summary(tables.summary_lines(document), out)

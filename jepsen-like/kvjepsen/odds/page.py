@@ -4,19 +4,20 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from kvjepsen import limits
+from kvjepsen.odds import summary
 from kvjepsen.odds.plan import LEVELS, exhaustive_trials
 from kvjepsen.odds.plots import STYLE, by_layout, caption, render_panel
 from kvjepsen.odds.tables import (
     KIND_COLUMNS,
     OVER_TIME_COLUMNS,
     WRONG,
+    Table,
     availability_tables,
-    conclusion,
     count_tables,
-    in_flight_line,
     kind_table_rows,
     over_time_line,
     over_time_rows,
+    sample_table,
 )
 from kvjepsen.report import markup
 from kvjepsen.report import page as report
@@ -49,7 +50,7 @@ def render_page(document: dict[str, Any]) -> str:
 def _body(document: dict[str, Any]) -> Iterator[Html | None]:
     yield from _verdict_section(document)
     yield from _counts_section(document)
-    yield from _notes(document)
+    yield from _remarks(document)
     if document["cells"]:
         yield from _availability_section(document["cells"])
 
@@ -57,7 +58,7 @@ def _body(document: dict[str, Any]) -> Iterator[Html | None]:
         yield tag("h2", "Every kind of request, at QUORUM")
         yield tag("p", "The plots and figures above count plain puts. These requests too must be served exactly when "
                        "a majority is alive. FIRST USES counts the trials in which a minority had failed in a cluster "
-                       "that had never served such a request.")  # fmt: skip
+                       "that had never served such a request. Without one, a kind is inconclusive.")  # fmt: skip
         yield markup.table(KIND_COLUMNS, _highlight_refuted(kind_table_rows(document["kinds"])))
 
     if document.get("over_time"):
@@ -77,7 +78,7 @@ def _body(document: dict[str, Any]) -> Iterator[Html | None]:
     yield markup.note(", ".join(f"{name} {value}" for name, value in document["versions"].items()))
 
 
-def _verdict_section(document: dict[str, Any]) -> Iterator[Html]:
+def _verdict_section(document: dict[str, Any]) -> Iterator[Html | None]:
     where = "simulated clusters" if document["simulated"] else "real clusters"
     headline = _HEADLINES[document["verdict"]]
     if document["mutant"]:
@@ -86,20 +87,22 @@ def _verdict_section(document: dict[str, Any]) -> Iterator[Html]:
 
     subtitle = f"{plural(document['trials'], 'trial')} on {where}, fault {document['fault']}, seed {document['seed']}"
     yield report.banner(BANNER_VERDICTS[document["verdict"]], headline, subtitle)
-    summary = conclusion(document["verdict"], document["documented_refuted"])
-    yield tag("p", f"{summary.capitalize()}.", class_="reason")
+    yield from (tag("p", sentence, class_="reason") for sentence in summary.answer(document))
     yield from map(markup.verbatim, document["setup_failures"])
+
+    findings = document["findings"][: limits.REPORT_ROWS_MAX]
+    if findings:
+        yield tag("ul", *(tag("li", markup.verbatim(text) if "\n" in text else text) for text in findings))
+    yield markup.truncation_note(len(findings), len(document["findings"]), "findings")
 
 
 def _counts_section(document: dict[str, Any]) -> Iterator[Html]:
     for table in count_tables(document):
-        yield tag("h2", table.title)
-        yield markup.table(table.columns, _highlight_refuted(table.rows))
+        yield from _titled_table("h2", table)
     if document["counts"]:
         yield markup.note(
-            "A trial fails some nodes, waits for an election, and writes once at each level. A level that a formula "
-            "predicts must be served in every trial of its row, and any other in none. The documented formula makes "
-            "a claim only about QUORUM."
+            "A trial fails some nodes, and sends requests at each level to the others. The table counts plain puts: a "
+            "level with enough live nodes must be served in every trial of its row, and any other in none."
         )
 
 
@@ -116,13 +119,20 @@ def _availability_section(cells: Sequence[dict[str, Any]]) -> Iterator[Html]:
     if "drawn" in sources:
         yield markup.paragraph(
             "Filled points are the share of random trials that were served, with 95% intervals. By chance, the exact "
-            "figure misses one such interval in twenty, which refutes nothing. It must equal the weighted trials."
+            "figure misses one such interval in twenty. The verdict rests on all trials, weighted, which must equal it "
+            "to the last digit. Those that the run has added at each level's boundary are left out of the shares."
         )
 
     yield tag("div", *_panels(cells), class_="panels")
     for table in availability_tables(cells):
-        yield tag("h3", table.title)
-        yield markup.table(table.columns, _highlight_refuted(table.rows))
+        yield from _titled_table("h3", table)
+    if "drawn" in sources:
+        yield from _titled_table("h3", sample_table(cells))
+
+
+def _titled_table(heading: str, table: Table) -> Iterator[Html]:
+    yield tag(heading, table.title)
+    yield markup.table(table.columns, _highlight_refuted(table.rows))
 
 
 def _subsets_section(subsets: Sequence[dict[str, Any]]) -> Iterator[Html]:
@@ -138,27 +148,16 @@ def _subsets_section(subsets: Sequence[dict[str, Any]]) -> Iterator[Html]:
         yield tag("details", tag("summary", title), _subset_table(rows), open=open_attribute)
 
 
-def _notes(document: dict[str, Any]) -> Iterator[Html | None]:
-    notes = document["notes"][: limits.REPORT_ROWS_MAX]
-    if notes:
-        yield tag("ul", *(tag("li", markup.verbatim(note) if "\n" in note else note) for note in notes))
-    yield markup.truncation_note(len(notes), len(document["notes"]), "notes")
-
-    if in_flight := document.get("in_flight"):
-        yield tag("p", f"{in_flight_line(in_flight).capitalize()}.")
-    if (failover := document["failover_s"]) is not None:
-        median, p99, worst = (f"{failover[name]:.2f} s" for name in ("median", "p99", "worst"))
-        yield tag("p", "Failover, measured separately: after SIGKILL of the leader writes were unavailable for "
-                       f"{median} (median of {failover['rounds']}), p99 {p99}, worst {worst}.")  # fmt: skip
-    if document["unreached"]:
-        count = len(document["unreached"])
-        yield tag("p", f"Not reached, and not counted: {plural(count, 'trial')}.", class_="reason")
+def _remarks(document: dict[str, Any]) -> Iterator[Html]:
+    yield from (tag("p", remark) for remark in summary.remarks(document))
+    if document["in_flight"] and not document["in_flight"]["failed"]:  # otherwise it is among the remarks
+        yield tag("p", summary.in_flight_line(document["in_flight"]))
 
 
 def _legend_entries() -> Iterator[Child]:
     for kind, text in (
-        ("exact", "exact. "),
-        ("documented", "documented, for QUORUM. For odd n the two coincide."),
+        ("exact", "exact formula: enough nodes are alive. "),
+        ("documented", "documented formula, for QUORUM: no majority has failed. For odd n the two coincide."),
     ):
         line = tag("line", x1=0.0, x2=24.0, y1=5.0, y2=5.0, class_=kind)
         yield from (tag("svg", line, class_="key", viewBox="0 0 24 10"), f" {text}")

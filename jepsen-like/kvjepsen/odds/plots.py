@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from kvjepsen.odds.cells import formulas
 from kvjepsen.odds.plan import Layout
-from kvjepsen.odds.tables import format_share
+from kvjepsen.odds.tables import format_percent
 from kvjepsen.report.markup import Html, coordinate, join, tag
 
 WIDTH: Final = 300.0
@@ -146,8 +146,8 @@ def draw_panel(layout: Layout, level: str, cells: Iterable[dict[str, Any]]) -> H
 def _draw_observation(cell: dict[str, Any]) -> Html:
     x = _x_coordinate(cell["p"])
     y = _y_coordinate(cell["observed"])
-    observed = format_share(cell["observed"])
-    exact = format_share(cell["exact"])
+    observed = format_percent(cell["observed"])
+    exact = format_percent(cell["exact"])
     tooltip = tag("title", f"p = {cell['p']:g}: {observed} from {cell['trials']:,} trials, exact {exact}")
     if cell["from"] != "drawn":
         return tag("g", tooltip, tag("circle", cx=x, cy=y, r=3.0, class_="weighted"))

@@ -1,24 +1,24 @@
 """Derives the verdict from the trials, and builds the contents of odds.json.
 
-Each trial has an exact expected result, so one mismatch refutes the exact formula, whether in a plain put or in another
-kind of request. So does a lost write, a cluster that does not recover, or a figure that disagrees (cells.py). A cluster
-that could not be set up refutes nothing, and leaves the run incomplete.
+Each trial has an exact expected result, so a single request that ends otherwise refutes the run. So does a lost write,
+a cluster that does not recover, or an exact figure that differs from the weighted trials (cells.py). How the random
+numbers fell refutes nothing. Nor does a cluster that could not be set up, which leaves the run incomplete.
 
-The documented formula counts a tie (exactly half of the nodes failed) as available. Trials that contradict it are
-counted.
+The documented formula, that of the design from which this project started, counts a tie (exactly half of the nodes
+failed) as available. Trials that contradict it are counted, and do not change the verdict.
 
-A trial is either random, with a failure probability `p`, or one of the exhaustive trials of all subsets; then its `p`
-is None.
+A trial is either random, with a failure probability `p`, or of a chosen subset; then its `p` is None.
 """
 
 import platform
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from importlib.metadata import version
+from itertools import zip_longest
 from typing import Any, Final, Literal, NamedTuple
 
-from kvjepsen.odds.cells import evaluate_cells
+from kvjepsen.odds.cells import differs, evaluate_cells
 from kvjepsen.odds.counts import contradicts, count_by_failures, count_by_zone
 from kvjepsen.odds.in_flight import total
 from kvjepsen.odds.plan import LEVELS, Layout, NodeFailure, Trial, exhaustive_trials, is_available
@@ -34,9 +34,9 @@ class Evaluation(NamedTuple):
     """The comparison of all trials with the availability formulas.
 
     `cells` has one result per layout, failure probability and level, and `subsets` one per set of failed nodes
-    and level. `notes` are lines for the user. `documented_refuted` lists the cluster sizes at which trials contradict
-    the documented formula. `kinds` has one result per protocol and kind of request. `in_flight` sums up the
-    writes that met the failure of a minority.
+    and level. `findings` say what refutes the run, and `caveats` what it has not shown. `notes` has both, and the ties.
+    `documented_refuted` lists the cluster sizes at which trials contradict the documented formula. `kinds` has one
+    result per protocol and kind of request. `in_flight` sums up the writes that met the failure of a minority.
     """
 
     verdict: Verdict
@@ -48,7 +48,11 @@ class Evaluation(NamedTuple):
     counts: list[dict[str, Any]]
     zone_counts: list[dict[str, Any]]
     setup_failures: list[str]
-    in_flight: dict[str, Any] | None = None
+    in_flight: dict[str, Any] | None
+    findings: list[str]
+    caveats: list[str]
+    failed_trials: int
+    requests: int
 
 
 def evaluate(
@@ -74,37 +78,39 @@ def evaluate(
     kinds = _kind_rows(observations, unreached)
     in_flight = [observation.in_flight for observation in observations if observation.in_flight is not None]
 
-    mismatches = list(_mismatch_notes(observations))
-    violations = [f"{observation.trial.id}: {line}" for observation in observations for line in observation.wrong]
-    violations += [f"over time, n={run['n']}: {line}" for run in over_time for line in run["wrong"]]
-    verdicts = {row["verdict"] for row in (*cells, *kinds, *over_time)}
+    # Each trial lists its most telling finding first, so the first findings of all trials come before any second one.
+    by_trial = [found for observation in observations if (found := _trial_findings(observation))]
+    findings = [*problems, *(finding for rank in zip_longest(*by_trial) for finding in rank if finding is not None)]
+    findings += [f"Over time, with {plural(run['n'], 'node')}: {line}" for run in over_time for line in run["wrong"]]
+    if not by_trial:  # otherwise the figures differ because of the store
+        findings += map(_formula_finding, (cell for cell in cells if differs(cell, "exact")))
+    caveats = list(_caveats(observations, cells, over_time))
+
+    has_gaps = any(row["verdict"] == "incomplete" for row in (*cells, *over_time))
     nothing_has_run = not observations and not over_time
     verdict: Verdict
-    if mismatches or violations or problems or "refuted" in verdicts:
+    if findings:
         verdict = "refuted"
-    elif unreached or setup_failures or "incomplete" in verdicts or nothing_has_run:
+    elif unreached or setup_failures or has_gaps or nothing_has_run:
         verdict = "incomplete"
     else:
         verdict = "confirmed"
 
-    notes = [
-        *problems,
-        *mismatches,
-        *violations,
-        *_gap_notes(observations, cells, over_time),
-        *_tie_notes(counts),
-    ]
     return Evaluation(
         verdict=verdict,
         cells=cells,
         subsets=_subset_rows(observations),
-        notes=notes,
+        notes=[*findings, *caveats, *_tie_notes(counts)],
         documented_refuted=sorted({row["n"] for row in counts if contradicts(row, "documented")}),
         kinds=kinds,
         counts=counts,
         zone_counts=count_by_zone(observations, layouts),
         setup_failures=list(dict.fromkeys(setup_failures)),
         in_flight=asdict(total(in_flight)) if in_flight else None,
+        findings=findings,
+        caveats=caveats,
+        failed_trials=len(by_trial),
+        requests=0,
     )
 
 
@@ -164,47 +170,55 @@ def _kind_rows(observations: Sequence[Observation], unreached: Sequence[Trial]) 
     return rows
 
 
-def _mismatch_notes(observations: Sequence[Observation]) -> Iterator[str]:
-    for observation in observations:
-        trial = observation.trial
-        when = f"when {len(trial.failed)} of {trial.n} fail"
-        for level in filter(observation.mismatch, LEVELS):
-            must = "must not" if observation.served(level) else "must"  # the opposite of what happened
-            yield (
-                f"MISMATCH {trial.id}: {level} {must} be served {when}, "
-                f"and was {observation.outcomes[level]} (leader {observation.leader})"
-            )
-
-        by_result: dict[str, list[str]] = {}
-        for kind in observation.mismatched_kinds():
-            error = f" with {observation.errors[kind]}" if kind in observation.errors else ""
-            by_result.setdefault(f"{observation.kinds[kind]}{error}", []).append(kind)
-
-        where = " on a new cluster" if observation.new_cluster else ""
-        must = "must" if trial.has_quorum else "must not"
-        for result, kinds in by_result.items():
-            were = "was" if len(kinds) == 1 else "were"
-            yield f"MISMATCH {trial.id}{where}: {', '.join(kinds)} {must} be served {when}, and {were} {result}"
+def _trial_findings(observation: Observation) -> list[str]:
+    """What the trial found, each with the nodes that were down."""
+    trial = observation.trial
+    down = [f"{name} (the leader)" if name == observation.leader else name for name in trial.failed]
+    situation = f"With {listed(down) or 'none'} of {plural(trial.n, 'node')} down"
+    # Versions up to 0.19 did not put a mismatch into words.
+    return [f"{situation}: {problem}" for problem in observation.wrong or _mismatches(observation)]
 
 
-def _gap_notes(
+def _mismatches(observation: Observation) -> Iterator[str]:
+    mismatched = [("a put", level, observation.outcomes[level]) for level in LEVELS if observation.mismatch(level)]
+    mismatched += [(kind, "quorum", observation.kinds[kind]) for kind in observation.mismatched_kinds()]
+    for request, level, outcome in mismatched:
+        error = f" with {observation.errors[request]}" if request in observation.errors else ""
+        must = "must not" if outcome == "acknowledged" else "must"
+        yield f"{request} at {level.upper()} {must} be served, and was {outcome}{error}"
+
+
+def _formula_finding(cell: dict[str, Any]) -> str:
+    return (
+        f"For {Layout.from_json(cell).name} nodes and p = {cell['p']:g}: the exact formula gives {cell['exact']:.12g} "
+        f"at {cell['level'].upper()}, but the weighted trials give {cell['weighted']:.12g}"
+    )
+
+
+def _caveats(
     observations: Sequence[Observation], cells: Sequence[dict[str, Any]], over_time: Sequence[dict[str, Any]]
 ) -> Iterator[str]:
-    """Yield notes on what the trials have not shown."""
-    partly_tried_sizes = {cell["n"] for cell in cells if cell["observed"] is None and cell["trials"]}
-    for n in sorted(partly_tried_sizes):
+    """Yield sentences on what the trials have not shown."""
+    for n in sorted({cell["n"] for cell in cells if cell["observed"] is None and cell["trials"]}):
         tried = sum(observation.trial.n == n and observation.trial.p is None for observation in observations)
-        yield f"n={n}: only {tried} of the {len(exhaustive_trials(n))} trials of all subsets have run"
+        yield f"Only {tried} of the {len(exhaustive_trials(n))} trials of all subsets of {plural(n, 'node')} have run."
     for n in sorted({cell["n"] for cell in cells if cell["verdict"] == "inconclusive"}):
-        yield f"the trials of {plural(n, 'node')} have not tested every level's limit; run it again with --nodes {n}"
+        yield f"The stored trials of {plural(n, 'node')} do not test every level. Run it again with --nodes {n}."
     if earlier := sum(not observation.kinds for observation in observations):
-        yield f"{plural(earlier, 'trial')} of an earlier version sent only plain puts; a new --out sends every kind"
+        yield f"An earlier version ran {plural(earlier, 'trial')}, with fewer checks. A new --out repeats them."
 
     for run in over_time:
+        where = f"Over time, with {plural(run['n'], 'node')}"
         if run["untried"]:
-            yield f"over time, n={run['n']}: never enough nodes for {', '.join(run['untried'])}"
+            yield f"{where}, too few were ever alive for {listed(level.upper() for level in run['untried'])}."
         if not run["failures"]:
-            yield f"over time, n={run['n']}: no node failed; raise --over-time, or lower --mttf"
+            yield f"{where}, none failed. Raise --over-time, or lower --mttf."
+
+
+def listed(words: Iterable[str]) -> str:
+    """Such as: n1, n2 and n3."""
+    *others, last = [*words] or [""]
+    return f"{', '.join(others)} and {last}" if others else last
 
 
 def _tie_notes(counts: Sequence[dict[str, Any]]) -> Iterator[str]:
@@ -247,7 +261,11 @@ def build_document(
         "verdict": evaluation.verdict,
         "setup_failures": evaluation.setup_failures,
         "documented_refuted": evaluation.documented_refuted,
+        "findings": evaluation.findings,
+        "caveats": evaluation.caveats,
         "trials": trials,
+        "failed_trials": evaluation.failed_trials,
+        "requests": evaluation.requests,
         "counts": evaluation.counts,
         "zone_counts": evaluation.zone_counts,
         "cells": evaluation.cells,

@@ -70,7 +70,7 @@ def test_all_subsets_of_two_nodes_are_tested_across_a_resumed_run(
 
     first = run_odds(*arguments, "--budget", "4", "--jobs", "1")
     assert (first.exception, first.return_value) == (None, 5)
-    assert "not reached, not counted: n2/" in first.stderr
+    assert first.stdout.startswith("INCOMPLETE: no time was left for ")
     assert_no_process_is_left()
 
     before = (tmp_path / "trials.jsonl").read_text().splitlines()
@@ -91,7 +91,7 @@ def test_every_subset_matches_the_prediction_for_its_node_count(nodes: str, faul
 
     again = run_odds(*arguments, "--budget", "1")
     assert (again.exception, again.return_value) == (None, 0)
-    assert "the exact formula (a majority is alive) is confirmed" in again.stderr
+    assert again.stdout.startswith("CONFIRMED: ")
 
 
 @pytest.mark.long

@@ -46,7 +46,9 @@ def test_other_sizes_lose_a_write_only_with_all_its_disks(n, seed):
 
 def test_recovery_without_the_pending_writes_is_refuted(capfd):
     assert main.run([*DESTROY, "--nodes", "2", "--mutant", "drops-pending"]) == 1
-    assert "n2/plain/n1: one/n2 is lost" in capfd.readouterr().err
+    shown, messages = capfd.readouterr()
+    assert shown.startswith("REFUTED: ")
+    assert "n2/plain/n1: one/n2 is lost" in messages
 
 
 def test_recovery_from_the_longest_log_is_refuted():

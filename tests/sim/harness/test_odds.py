@@ -34,7 +34,7 @@ def run_trials(trials: list[Trial], fault: NodeFailure) -> list[Observation]:
 @pytest.mark.parametrize("n", [1, 2, 3, *(pytest.param(n, marks=pytest.mark.long) for n in (4, 5))])
 def test_every_subset_matches_its_prediction(n: int, fault: NodeFailure) -> None:
     evaluation = evaluate(run_trials(exhaustive_trials(n), fault), [0.1, 0.3], unreached=[], problems=[])
-    assert [note for note in evaluation.notes if "MISMATCH" in note] == []
+    assert evaluation.findings == []
     assert evaluation.verdict == "confirmed"
     assert len(evaluation.subsets) == 3 * 2 * (2**n - 1)
     assert [row["kind"] for row in evaluation.kinds] == [

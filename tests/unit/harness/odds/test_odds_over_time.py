@@ -145,7 +145,7 @@ class TestEvaluation:
         overall = evaluate_without_trials(found)
         assert (overall.verdict, overall.notes) == (
             "incomplete",
-            ["over time, n=3: never enough nodes for quorum"],
+            ["Over time, with 3 nodes, too few were ever alive for QUORUM."],
         )
 
 

@@ -23,13 +23,12 @@ from kvjepsen.odds.plan import (
     random_trial,
 )
 from kvjepsen.odds.results import TRIALS_FILE, BadFolder, Observation, Results, lock_folder
-from kvjepsen.odds.tables import summary_lines
 from kvjepsen.odds.trials import remaining_trials, run_trials
 from kvjepsen.odds.write import CONNECTION_REFUSED, Attempt, write_with_retries
 from kvjepsen.run.setup import SetupFailed
 from kvstore.availability import documented_survival, level_availability
 from kvstore.errors import LocalError
-from tests.support.harness.odds_results import correct_observation, document_of, evaluate_with_defaults
+from tests.support.harness.odds_results import correct_observation, evaluate_with_defaults
 from tests.support.virtual_time import on_virtual_time
 
 
@@ -336,11 +335,10 @@ class TestKinds:
             {"protocol": "redis", "kind": "event", "trials": 14, "successes": 6, "first_uses": 6, "mismatches": 1,
              "verdict": "refuted"}
         ]  # fmt: skip
-        assert found.notes == [
-            "MISMATCH n3/n1/leader-in on a new cluster: redis/event must be served when 1 of 3 fail, "
+        assert found.findings == [
+            "With n1 (the leader) of 3 nodes down: redis/event at QUORUM must be served, "
             "and was refused with upgrade_incomplete"
         ]
-        assert "redis at quorum (event): refuted" in summary_lines(document_of(found))
 
     def test_kind_that_is_served_without_a_majority_refutes_the_prediction(self) -> None:
         observations = [correct_observation(trial) for trial in exhaustive_trials(2)]
@@ -357,4 +355,4 @@ class TestKinds:
 
         found = evaluate_with_defaults(Results(tmp_path, seed=1, fault="kill", simulated=False).observations, ps=[])
         assert (found.verdict, found.kinds) == ("confirmed", [])
-        assert found.notes[0].startswith("1,008 trials of an earlier version sent only plain puts")
+        assert found.caveats == ["An earlier version ran 1,008 trials, with fewer checks. A new --out repeats them."]

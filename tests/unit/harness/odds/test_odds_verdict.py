@@ -1,11 +1,8 @@
-"""The verdict of `kv chaos odds` on made-up trials, and how it is reported."""
+"""The verdict of `kv chaos odds` on made-up trials."""
 
-import json
-from xml.etree import ElementTree
 
 import pytest
 
-from kvjepsen.odds import clusters
 from kvjepsen.odds.cells import weighted_estimate
 from kvjepsen.odds.page import render_page
 from kvjepsen.odds.plan import (
@@ -20,17 +17,11 @@ from kvjepsen.odds.plan import (
 )
 from kvjepsen.odds.plots import render_svg
 from kvjepsen.odds.results import Results
-from kvjepsen.odds.tables import availability_tables, count_tables, format_share, summary_lines
+from kvjepsen.odds.tables import availability_tables
 from kvstore.availability import level_availability, odds_row
 from tests.support.harness.odds_results import correct_observation, document_of, evaluate_with_defaults
 
 MINUTES_PER_YEAR = 525_960
-
-
-def table_rows(cells):
-    (table,) = availability_tables(cells)
-    assert {len(row) for row in table.rows} == {len(table.columns)}
-    return table.rows
 
 
 class TestVerdict:
@@ -41,7 +32,7 @@ class TestVerdict:
 
         assert found.verdict == "confirmed"
         assert {cell["verdict"] for cell in found.cells} == {"confirmed"}
-        assert list(summary_lines(document_of(found)))[-1].endswith("(no majority has failed) is refuted for n=4")
+        assert found.documented_refuted == [4]
         assert found.notes == [
             "n=4: the documented formula counts 2 failed of 4 as available; "
             "QUORUM was not served in 12 of 12 such trials"
@@ -57,7 +48,9 @@ class TestVerdict:
 
         assert found.verdict == "refuted"
         assert [cell["mismatches"] for cell in found.cells] == [0, 1, 0]
-        assert found.notes[0].startswith("MISMATCH n3/n1/leader-in: quorum must be served when 1 of 3 fail")
+        assert found.findings == [
+            "With n1 (the leader) of 3 nodes down: a put at QUORUM must be served, and was unknown"
+        ]
 
     def test_lost_write_gives_a_refuted_verdict(self) -> None:
         observations = [correct_observation(trial) for trial in exhaustive_trials(3)]
@@ -115,6 +108,8 @@ class TestVerdict:
 
         assert found.verdict == "refuted"
         assert [cell["level"] for cell in found.cells if cell["verdict"] == "refuted"] == [level]
+        (finding,) = found.findings
+        assert f"at {level.upper()}, but the weighted trials give" in finding
 
     def test_random_trials_without_both_sides_of_a_boundary_do_not_confirm_that_level(self):
         trials = [Trial(3, (), leader_failed=False, p=0.1), Trial(3, ("n1",), leader_failed=False, p=0.1, number=1)]
@@ -122,7 +117,7 @@ class TestVerdict:
         found = evaluate_with_defaults(list(map(correct_observation, trials)), ps=[0.1])
 
         assert [cell["verdict"] for cell in found.cells] == ["inconclusive", "inconclusive", "confirmed"]
-        assert "run it again with --nodes 3" in found.notes[0]
+        assert "Run it again with --nodes 3" in found.caveats[0]
 
     def test_strata_are_weighted_by_probability(self) -> None:
         observations = [correct_observation(trial) for trial in exhaustive_trials(4)]
@@ -140,7 +135,7 @@ class TestUnfinishedRun:
         assert {(cell["verdict"], cell["observed"], cell["ci95"]) for cell in found.cells} == {
             ("incomplete", None, None)
         }
-        assert {(row[5], row[-1]) for row in table_rows(found.cells)} == {("-", "incomplete")}
+        assert list(availability_tables(found.cells)) == []
         assert {row["verdict"] for row in found.kinds} == {"incomplete"}
 
         document = document_of(found, trials=done, unreached=trials[done:])
@@ -155,7 +150,7 @@ class TestUnfinishedRun:
 
         assert {(cell["n"], cell["verdict"]) for cell in found.cells} == {(2, "confirmed"), (3, "incomplete")}
         assert found.verdict == "incomplete"
-        assert "n=3: only 5 of the 14 trials of all subsets have run" in found.notes
+        assert found.caveats == ["Only 5 of the 14 trials of all subsets of 3 nodes have run."]
 
     def test_mismatch_refutes_a_row_without_all_subsets(self) -> None:
         observation = correct_observation(exhaustive_trials(3)[0])
@@ -238,90 +233,3 @@ class TestZones:
         again = Results(tmp_path, seed=1, fault="kill", simulated=False)
         assert (again.observations, len(again.done)) == (results.observations, 8 + len(boundary_trials(3)))
         assert [cell["trials"] for cell in evaluate_with_defaults(again.observations, ps=[]).cells] == [2] * 12
-
-
-class TestReport:
-    def test_counts_come_first_and_mark_the_formula_that_a_row_contradicts(self):
-        observations = [correct_observation(trial) for trial in exhaustive_trials(4)]
-        observations[1].outcomes["one"] = "unknown"
-        document = document_of(evaluate_with_defaults(observations, ps=[0.3]))
-
-        (table,) = count_tables(document)
-        assert table.rows == [
-            ["0 of 4", "1", "1", "1", "1", "ONE, QUORUM, ALL", "QUORUM"],
-            ["1 of 4", "8", "7", "8", "0", "ONE, QUORUM (WRONG)", "QUORUM"],
-            ["2 of 4", "12", "12", "0", "0", "only ONE", "QUORUM (WRONG)"],
-            ["3 of 4", "8", "8", "0", "0", "only ONE", "no QUORUM"],
-            ["4 of 4", "1", "0", "0", "0", "nothing", "no QUORUM"],
-        ]
-
-        page = render_page(document)
-        assert page.index("<h1>Exact formula refuted</h1>") < page.index("<td>2 of 4") < page.index("<figure>")
-
-    def test_share_near_one_keeps_its_distance(self):
-        assert list(map(format_share, (0, 0.999, 0.999988, 1))) == ["0.0000", "0.9990", "0.999988", "1.0000"]
-
-    def test_json_result_has_the_shape_of_odds_json(self) -> None:
-        trials = [*exhaustive_trials(4), *plan_trials([Layout(4)], ps=[0.3], trials=5, seed=1, every=False)]
-        found = evaluate_with_defaults([correct_observation(trial) for trial in trials], ps=[0.3])
-        document = document_of(found)
-
-        assert json.loads(json.dumps(document, allow_nan=False)) == document
-        assert document["version"] == 1
-        assert {"n", "p", "level", "documented", "exact", "trials", "successes", "observed", "ci95", "mismatches",
-                "verdict"} <= set(document["cells"][0])  # fmt: skip
-        assert set(document["subsets"][0]) == {"n", "failed", "leader_failed", "level", "predicted", "observed"}
-        assert all(len(line) == len(table_rows(found.cells)[0]) for line in table_rows(found.cells))
-
-    def test_page_is_complete_and_self_contained(self) -> None:
-        found = evaluate_with_defaults([correct_observation(trial) for trial in exhaustive_trials(4)], ps=[0.3])
-        document = document_of(found, command="kv chaos odds --out '<x>'")
-        page = render_page(document)
-
-        assert "<x>" not in page
-        assert not any(word in page for word in ("http:", "https:", "src=", "href=", "url("))
-        assert page.count('role="img"') == 3
-        assert page.count('<polyline points="') == 4
-        assert page.count('class="weighted"') == 3
-        assert "…" not in page, "a text of it is too long, and was cut"
-
-    def test_the_picture_has_a_panel_for_each_number_of_nodes(self) -> None:
-        trials = [
-            trial for n in (3, 4) for trial in plan_trials([Layout(n)], ps=[0.1, 0.3], trials=5, seed=1, every=False)
-        ]
-        found = evaluate_with_defaults([correct_observation(trial) for trial in trials], ps=[])
-
-        drawing = render_svg({"cells": found.cells})
-
-        root = ElementTree.fromstring(drawing)
-        titles = [each.text for each in root.iter("{http://www.w3.org/2000/svg}text") if each.get("class") == "title"]
-        assert titles == ["n = 3", "n = 4: the documented formula is too high"]
-        assert drawing.count('class="interval"') == 4
-        assert drawing.count('class="gap"') == 1
-
-    def test_summary_says_that_weighted_trials_are_no_statistical_check(self) -> None:
-        found = evaluate_with_defaults([correct_observation(trial) for trial in exhaustive_trials(3)], ps=[0.1])
-
-        first_line, *_ = summary_lines(document_of(found))
-
-        assert first_line.endswith("weighted must equal exact; the statistical check is --trials N")
-
-    def test_summary_names_trials_that_were_not_run(self) -> None:
-        trials = exhaustive_trials(4)
-        found = evaluate_with_defaults([correct_observation(trials[0])], ps=[0.3], unreached=trials[1:])
-        lines = list(summary_lines(document_of(found, unreached=trials[1:])))
-
-        assert lines[-1] == "1 trial, 2 s: incomplete, so neither formula is confirmed"
-        assert trials[1].id in lines[-2]
-        assert "and 9 more" in lines[-2]
-
-    def test_failover_times_are_reported_separately(self) -> None:
-        found = evaluate_with_defaults([correct_observation(trial) for trial in exhaustive_trials(3)], ps=[0.3])
-        gaps = clusters.summarize_failover([0.5, 0.4, 0.9])
-        assert gaps == {"rounds": 3, "median": 0.5, "p99": 0.9, "worst": 0.9}
-        assert clusters.summarize_failover([]) is None
-
-        line = "failover, measured apart: no write for 0.50 s (median of 3), p99 0.90 s, worst 0.90 s"
-        assert line in summary_lines(document_of(found, failover_s=gaps))
-        document = document_of(found, failover_s=gaps)
-        assert "0.50 s (median of 3)" in render_page(document)

@@ -329,6 +329,22 @@ async def test_writes_are_batched_while_an_entry_is_in_flight(arrivals: int, kic
     assert engine.kicks == 3
 
 
+@pytest.mark.parametrize(("members_index", "acked"), [(7, 1), (8, 2)], ids=["same members", "later members"])
+async def test_write_that_earlier_members_committed_reports_a_majority(members_index, acked):
+    """With the same members, a count that is too low is a fault, which the response must not hide."""
+    engine = _KickCountingEngine()
+    members = tuple(Member(name, peer="", http="", voter=True, identity="") for name in ("n1", "n2"))
+    engine.configuration = Configuration(members_index, members)
+    proposals = Proposals(asyncio.get_running_loop(), engine, next_stamp=lambda: ZERO_STAMP, wall_ms=lambda: 0)
+    proposal = proposals.add(commands.put(b"k", b"v"))
+
+    ((_, done),) = proposals.take(full=False)
+    done([OpResult(status=0, revision=1, version=1)], 7, None)
+
+    _, acks = await proposal
+    assert (acks.required, acks.acked) == (2, acked)
+
+
 async def test_hints_are_refused_while_the_disks_are_full() -> None:
     _, proposals = stalled_writes()
     batch = proposals.add_hints([commands.put(b"k", b"v")], Origin("n2", epoch=1, previous_epoch=0, first_sequence=1))

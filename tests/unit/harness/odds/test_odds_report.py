@@ -1,0 +1,211 @@
+"""How the terminal, the HTML report and odds.json show the result of `kv chaos odds`, on made-up trials."""
+
+import html
+import json
+from xml.etree import ElementTree
+
+import pytest
+
+from kvcli.display import odds_result
+from kvcli.output import Mode
+from kvjepsen.odds import clusters, summary
+from kvjepsen.odds.page import render_page
+from kvjepsen.odds.plan import Layout, exhaustive_trials, plan_trials
+from kvjepsen.odds.plots import render_svg
+from kvjepsen.odds.tables import availability_tables, count_tables, format_percent, format_share, sample_table
+from tests.support.cli.golden_output import check_golden
+from tests.support.harness.odds_results import correct_observation, document_of, evaluate_with_defaults
+
+PS = [0.1, 0.3, 0.5]
+
+
+def observe(sizes, ps=PS, trials=0):
+    plan = plan_trials(list(map(Layout, sizes)), ps, trials, seed=1, every=not trials)
+    return list(map(correct_observation, plan))
+
+
+def result_of(observations, ps=PS, unreached=(), **more):
+    found = evaluate_with_defaults(observations, ps, unreached=unreached, **more)
+    return document_of(found, trials=len(observations), unreached=unreached)
+
+
+def default_run():
+    return result_of(observe([3, 4]))
+
+
+def random_run():
+    return result_of(observe([3, 4], ps=[0.3], trials=200), ps=[0.3])
+
+
+def refuted_run():
+    observations = observe([3, 4])
+    for observation in observations:
+        trial = observation.trial
+        if not trial.has_quorum and not trial.leader_failed:
+            observation.leader = "n3"
+            observation.outcomes["quorum"] = "acknowledged"
+            observation.wrong += [
+                f"n3 (the leader) served http/{kind} at QUORUM right after the fault, with 1 of {trial.n} nodes alive"
+                for kind in ("put", "delete", "transaction", "batch")
+            ]
+    return result_of(observations)
+
+
+def unfinished_run():
+    done, left = exhaustive_trials(4)[:3], exhaustive_trials(4)[3:]
+    return result_of(list(map(correct_observation, done)), unreached=left)
+
+
+RUNS = [default_run, random_run, refuted_run, unfinished_run]
+
+
+@pytest.fixture
+def printed(monkeypatch, capsys):
+    """A function that returns what the terminal shows of a result."""
+    monkeypatch.setattr(odds_result, "output_mode", lambda: Mode.SIMPLE)
+
+    def print_result(document):
+        odds_result.print_availability(document, out=None)
+        return "".join(capsys.readouterr())
+
+    return print_result
+
+
+class TestTerminal:
+    @pytest.mark.parametrize("run", RUNS)
+    def test_result_fits_one_screen_and_begins_with_the_verdict(self, run, printed):
+        document = run()
+
+        text = printed(document)
+
+        assert text.startswith(f"{document['verdict'].upper()}: ")
+        assert len(text.splitlines()) <= 24
+        assert max(map(len, text.splitlines())) <= 80
+        check_golden(f"chaos_odds_{run.__name__}", text)
+
+    @pytest.mark.parametrize("run", RUNS)
+    def test_report_has_every_sentence_and_cell_of_the_terminal(self, run):
+        document = run()
+        texts = [*summary.answer(document), *summary.remarks(document), *summary.distinct_findings(document)]
+        for table in (*count_tables(document), *availability_tables(document["cells"])):
+            texts += [table.title, *(cell for row in table.rows for cell in row)]
+
+        page = html.unescape(render_page(document))
+
+        assert [text for text in texts if text not in page] == []
+
+    @pytest.mark.parametrize(
+        ("sizes", "claim"),
+        [([1], "holds for 1 node."), ([2, 4], "is WRONG for 2 and 4 nodes:"), ([3, 4, 5], "holds for 3 and 5 nodes, ")],
+    )
+    def test_documented_formula_is_judged_for_each_size(self, sizes, claim):
+        _, sentence = summary.answer(result_of(observe(sizes)))
+        assert f'has failed") {claim}' in sentence
+
+    def test_cluster_that_broke_is_shown_with_its_log(self, printed):
+        text = printed(result_of(observe([1]), problems=["n1/n1/leader-in: n1 exited\nout of memory"]))
+        assert text.splitlines()[:3] == [
+            "REFUTED: the store did not behave as the exact formula predicts.",
+            "- n1/n1/leader-in: n1 exited",
+            "out of memory",
+        ]
+
+    def test_failed_set_up_is_not_blamed_on_the_time_limit(self, printed):
+        text = printed(result_of([], unreached=exhaustive_trials(1), setup_failures=["no room"]))
+        assert text.splitlines()[:2] == [
+            "INCOMPLETE: a cluster could not be set up, so nothing is confirmed.",
+            "kv: no room",
+        ]
+
+    def test_writes_in_flight_are_mentioned_only_if_one_failed(self, printed):
+        in_flight = {"writes": 8, "failed": 0, "longest_wait_s": 0.2, "errors": {}}
+        assert "In flight" not in printed(default_run() | {"in_flight": in_flight})
+        assert render_page(default_run() | {"in_flight": in_flight}).count("In flight") == 1
+
+        in_flight |= {"failed": 1, "errors": {"timeout": 1}}
+        assert "8 writes without retries, 1 failed" in printed(default_run() | {"in_flight": in_flight})
+        assert render_page(default_run() | {"in_flight": in_flight}).count("In flight") == 1
+
+
+class TestTables:
+    def test_counts_mark_a_level_that_ended_against_its_prediction(self):
+        observations = observe([2])
+        observations[1].outcomes |= {"one": "unknown", "all": "acknowledged"}
+
+        (table,) = count_tables(result_of(observations))
+
+        assert table.rows == [
+            ["2 of 2", "1", "served", "served", "served"],
+            ["1 of 2", "4", "served in 3 (WRONG)", "not served", "served in 1 (WRONG)"],
+            ["none", "1", "not served", "not served", "not served"],
+        ]
+
+    def test_weighted_figure_that_differs_is_shown_with_the_formula(self):
+        observations = observe([1])
+        observations[0].outcomes["all"] = "refused"
+
+        (table,) = availability_tables(result_of(observations, ps=[0.1])["cells"])
+
+        assert table.title.endswith("(in brackets, the exact formula)")
+        assert table.rows == [["1", "10%", "90.00%", "90.00%", "0.00% (90.00%)", "90.00%"]]
+
+    def test_figure_outside_its_interval_is_shown_with_the_weighted_trials_that_confirm_it(self):
+        row = sample_table(random_run()["cells"]).rows[2]
+        assert row == ["3", "30%", "ALL", "55 of 200", "21.4% to 34.2%", "34.30%", "34.30%", "confirmed"]
+
+    def test_share_near_one_keeps_its_distance(self):
+        shares = (0, 0.999, 0.999988, 1)
+        assert list(map(format_share, shares)) == ["0.0000", "0.9990", "0.999988", "1.0000"]
+        assert list(map(format_percent, shares)) == ["0.00%", "99.90%", "99.9988%", "100.00%"]
+
+
+class TestReport:
+    def test_verdict_comes_before_the_counts_and_the_plots(self):
+        page = render_page(refuted_run())
+        assert page.index("<h1>Exact formula refuted</h1>") < page.index("<td>2 of 4") < page.index("<figure>")
+
+    def test_json_result_has_the_shape_of_odds_json(self) -> None:
+        trials = [*exhaustive_trials(4), *plan_trials([Layout(4)], ps=[0.3], trials=5, seed=1, every=False)]
+        found = evaluate_with_defaults([correct_observation(trial) for trial in trials], ps=[0.3])
+        document = document_of(found)
+
+        assert json.loads(json.dumps(document, allow_nan=False)) == document
+        assert document["version"] == 1
+        assert {"n", "p", "level", "documented", "exact", "trials", "successes", "observed", "ci95", "mismatches",
+                "verdict"} <= set(document["cells"][0])  # fmt: skip
+        assert set(document["subsets"][0]) == {"n", "failed", "leader_failed", "level", "predicted", "observed"}
+
+    def test_page_is_complete_and_self_contained(self) -> None:
+        found = evaluate_with_defaults([correct_observation(trial) for trial in exhaustive_trials(4)], ps=[0.3])
+        document = document_of(found, command="kv chaos odds --out '<x>'")
+        page = render_page(document)
+
+        assert "<x>" not in page
+        assert not any(word in page for word in ("http:", "https:", "src=", "href=", "url("))
+        assert page.count('role="img"') == 3
+        assert page.count('<polyline points="') == 4
+        assert page.count('class="weighted"') == 3
+        assert "…" not in page, "a text of it is too long, and was cut"
+
+    def test_the_picture_has_a_panel_for_each_number_of_nodes(self) -> None:
+        trials = [
+            trial for n in (3, 4) for trial in plan_trials([Layout(n)], ps=[0.1, 0.3], trials=5, seed=1, every=False)
+        ]
+        found = evaluate_with_defaults([correct_observation(trial) for trial in trials], ps=[])
+
+        drawing = render_svg({"cells": found.cells})
+
+        root = ElementTree.fromstring(drawing)
+        titles = [each.text for each in root.iter("{http://www.w3.org/2000/svg}text") if each.get("class") == "title"]
+        assert titles == ["n = 3", "n = 4: the documented formula is too high"]
+        assert drawing.count('class="interval"') == 4
+        assert drawing.count('class="gap"') == 1
+
+    def test_failover_times_are_reported_separately(self) -> None:
+        found = evaluate_with_defaults([correct_observation(trial) for trial in exhaustive_trials(3)], ps=[0.3])
+        gaps = clusters.summarize_failover([0.5, 0.4, 0.9])
+        assert gaps == {"rounds": 3, "median": 0.5, "p99": 0.9, "worst": 0.9}
+        assert clusters.summarize_failover([]) is None
+
+        line = "After a kill of the leader, writes paused for 0.50 s (median of 3), p99 0.90 s, worst 0.90 s."
+        assert line in summary.remarks(document_of(found, failover_s=gaps))
