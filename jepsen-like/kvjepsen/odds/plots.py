@@ -7,6 +7,7 @@ weighted sum over all subsets.
 
 import math
 from collections.abc import Iterable, Sequence
+from functools import cache
 from typing import Any, Final
 
 from kvjepsen.odds.cells import formulas
@@ -123,7 +124,7 @@ def _legend_line(kind: str) -> Html:
 def draw_panel(layout: Layout, level: str, cells: Iterable[dict[str, Any]]) -> Html:
     """Draw the contents of one panel, WIDTH by HEIGHT."""
     parts: list[Html] = []
-    rows = {p: formulas(layout, p) for p in _CURVE_STEPS}
+    rows = _curve_rows(layout)
     exact = [(p, row[level]) for p, row in rows.items()]
     documented_curve = [(p, row["documented"]) for p, row in rows.items()] if level == "quorum" else []
     if layout.n % 2 == 0 and documented_curve:
@@ -141,6 +142,12 @@ def draw_panel(layout: Layout, level: str, cells: Iterable[dict[str, Any]]) -> H
         parts.append(tag("polyline", points=Html(_points(documented_curve)), class_="documented"))
     parts += [_draw_observation(cell) for cell in cells if cell["observed"] is not None]
     return join(*parts)
+
+
+@cache
+def _curve_rows(layout: Layout) -> dict[float, dict[str, Any]]:
+    """The formulas along the axis of p. They take a while, and all panels of a layout share them."""
+    return {p: formulas(layout, p) for p in _CURVE_STEPS}
 
 
 def _draw_observation(cell: dict[str, Any]) -> Html:
