@@ -1,6 +1,5 @@
 """The verdict of `kv chaos odds` on made-up trials."""
 
-
 import pytest
 
 from kvjepsen.odds.cells import weighted_estimate
