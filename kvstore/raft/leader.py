@@ -97,7 +97,7 @@ class Leadership:
         self._seq = 0  # the number of the last append or snapshot chunk to any follower; the next has `_seq + 1`
         self.level_all_waiters: list[tuple[int, DoneCallback]] = []
 
-        # `replicate` decides from these when to send a new commit index.
+        # `_plan_commit_notice` decides from these when to send a new commit index.
         self._sent_commit = 0
         self._last_index = context.journal.last_index
         self._appended_s = _LONG_AGO
@@ -113,37 +113,29 @@ class Leadership:
 
     def replicate(self) -> None:
         """Send each follower the entries that it lacks, the commit index or a heartbeat, whichever is due."""
-        context = self._context
-        now_s = context.now_s
-        last_index = context.journal.last_index
-        has_new_entries = last_index > self._last_index
-        if has_new_entries:
-            self._append_gap_s = now_s - self._appended_s
-            self._appended_s = now_s
-            self._last_index = last_index
+        is_commit_due = self._plan_commit_notice()
 
-        # Followers apply an entry only once they learn of its commit. Under load, that news travels with the next
-        # entry, which saves a message. In case none follows, it has a deadline.
-        is_commit_due = self.send_commit_at < now_s or self.thrifty.batch_at < now_s
-        if context.core.commit_index > self._sent_commit:
-            if self.level_all_waiters or self._append_gap_s >= COMMIT_DELAY_S_MAX:
-                is_commit_due = True
-            elif self.send_commit_at == _NEVER:
-                self.send_commit_at = now_s + COMMIT_DELAY_S_MAX
-        if is_commit_due and self.level_all_waiters:
-            # A commit notice gets no reply, but level ALL must learn that each voter has applied the entry.
-            self.is_heartbeat_due = True
+        is_first_append = True
+        followers_sent_entries = 0
+        for peer, progress in self._followers:
+            is_up_to_date = progress.next > self._last_index and progress.snapshot is None
+            if is_up_to_date and not self.is_heartbeat_due:
+                if is_commit_due:
+                    self._send_commit_notice(peer)
+                continue
+            if self.thrifty.defers_entries(progress):
+                continue
+            if self._context.transport.peer(peer) is None:
+                continue  # `connected` restarts its replication
 
-        if is_commit_due or self.is_heartbeat_due:
-            self._sent_commit = context.core.commit_index
-            self.send_commit_at = _NEVER
-            self.thrifty.end_batch()
-        elif self.level_all_waiters:
-            self.thrifty.end_batch()  # deferring entries for any voter would delay these writes
-        elif has_new_entries:
-            self.thrifty.on_append(self._append_gap_s)
+            if is_first_append:
+                is_first_append = False
+                self._update_append_fields()
+            followers_sent_entries += self._replicate_to(peer, progress, self.is_heartbeat_due)
 
-        self._send_to_followers(is_commit_due)
+        self.is_heartbeat_due = False
+        if followers_sent_entries and followers_sent_entries == len(self._followers):
+            self._postpone_heartbeat()
 
     def on_append_reply(self, peer: str, message: AppendReply) -> None:
         """Handle a follower's reply to an append. The caller has checked that it belongs to this term (R4)."""
@@ -197,30 +189,6 @@ class Leadership:
 
     # -- sending entries and heartbeats
 
-    def _send_to_followers(self, is_commit_due: bool) -> None:
-        context = self._context
-        is_first_append = True
-        followers_sent_entries = 0
-        for peer, progress in self._followers:
-            is_up_to_date = progress.next > self._last_index and progress.snapshot is None
-            if is_up_to_date and not self.is_heartbeat_due:
-                if is_commit_due:
-                    self._send_commit_notice(peer)
-                continue
-            if self.thrifty.defers_entries(progress):
-                continue
-            if context.transport.peer(peer) is None:
-                continue  # `connected` restarts its replication
-
-            if is_first_append:
-                is_first_append = False
-                self._update_append_fields()
-            followers_sent_entries += self._replicate_to(peer, progress, self.is_heartbeat_due)
-
-        self.is_heartbeat_due = False
-        if followers_sent_entries and followers_sent_entries == len(self._followers):
-            self._postpone_heartbeat()
-
     def _replicate_to(self, peer: str, progress: Progress, heartbeat: bool) -> bool:
         """Send `peer` entries, snapshot chunks or a heartbeat. Returns whether entries were sent."""
         sent = False
@@ -239,13 +207,8 @@ class Leadership:
     def _send_entries(self, peer: str, progress: Progress, heartbeat: bool) -> bool:
         """Send as many appends with entries as flow control allows. Returns whether any was sent."""
         log = self._context.journal.log
-        if not progress.room:  # the follower's disk is full, so entries would go into its reserve
-            if not self.storage_full:
-                return False  # a majority can do without it, and its reserve is for deletes
-            if self._is_far_behind(progress) and self._majority_can_store_deletes():
-                return False  # old entries would use up its reserve before it reaches the deletes
-            if not heartbeat:
-                return False  # retrying before the next heartbeat would repeat the same refusal endlessly
+        if not progress.room and not self._may_use_reserve(progress, heartbeat):
+            return False
 
         sent = False
         while progress.next <= log.last_index and self._may_send(progress):
@@ -328,6 +291,39 @@ class Leadership:
         self.heartbeat_at = self._context.now_s + self._context.settings.heartbeat_s
 
     # -- sending the commit index
+
+    def _plan_commit_notice(self) -> bool:
+        """Whether this step must send the commit index, even without entries. If it can wait, set its deadline."""
+        context = self._context
+        now_s = context.now_s
+        last_index = context.journal.last_index
+        has_new_entries = last_index > self._last_index
+        if has_new_entries:
+            self._append_gap_s = now_s - self._appended_s
+            self._appended_s = now_s
+            self._last_index = last_index
+
+        # Followers apply an entry only once they learn of its commit. Under load, that news travels with the next
+        # entry, which saves a message. In case none follows, it has a deadline.
+        is_commit_due = self.send_commit_at < now_s or self.thrifty.batch_at < now_s
+        if context.core.commit_index > self._sent_commit:
+            if self.level_all_waiters or self._append_gap_s >= COMMIT_DELAY_S_MAX:
+                is_commit_due = True
+            elif self.send_commit_at == _NEVER:
+                self.send_commit_at = now_s + COMMIT_DELAY_S_MAX
+        if is_commit_due and self.level_all_waiters:
+            # A commit notice gets no reply, but level ALL must learn that each voter has applied the entry.
+            self.is_heartbeat_due = True
+
+        if is_commit_due or self.is_heartbeat_due:
+            self._sent_commit = context.core.commit_index
+            self.send_commit_at = _NEVER
+            self.thrifty.end_batch()
+        elif self.level_all_waiters:
+            self.thrifty.end_batch()  # deferring entries for any voter would delay these writes
+        elif has_new_entries:
+            self.thrifty.on_append(self._append_gap_s)
+        return is_commit_due
 
     def send_commit(self, peer: str | None) -> bool:
         """Send the commit index to `peer` now, or to all followers if `peer` is None.
@@ -861,6 +857,14 @@ class Leadership:
             self._is_voter and not self._context.reserve_used
         )
         return 2 * able_voters <= self._voters_total
+
+    def _may_use_reserve(self, progress: Progress, heartbeat: bool) -> bool:
+        """Whether to send entries to a follower whose disk is full. They would go into its reserve."""
+        if not self.storage_full:
+            return False  # a majority can do without it, and its reserve is for deletes
+        if self._is_far_behind(progress) and self._majority_can_store_deletes():
+            return False  # old entries would use up its reserve before it reaches the deletes
+        return heartbeat  # retrying before the next heartbeat would repeat the same refusal endlessly
 
     def _majority_can_store_deletes(self) -> bool:
         """Whether deletes can commit without the voters that are silent, far behind, or out of reserve."""

@@ -148,6 +148,7 @@ class Stepper:
             self._sync()  # raises StorageFull until there is space
             self._context.stalled = False
 
+        # 1. Receive. The numbers are those at the head of this module.
         commit_before = self._core.commit_index
         inbox = self._inbox
         self._inbox = []
@@ -159,6 +160,7 @@ class Stepper:
             # count towards the majority that could replace a leader which it cannot reach (R16).
             self._context.update_free_space_flags()
 
+        # 2. Elect, commit and apply.
         if self._timer.may_campaign:
             self._elections.run_pre_vote_if_due()
             self._elections.campaign_if_due()
@@ -172,17 +174,20 @@ class Stepper:
             self._applier.apply_slice()
         roles.update()
 
+        # 3. Append, and 4. send.
         # The only voter of a cluster is elected before its term is durable. After a crash it could lead the same term
         # again, and its learners would then hold other entries than it does under the same index and term.
         if roles.leadership is not None and self._journal.is_term_durable:
             self._append_proposals(roles.leadership)
             self._send_leader_messages(roles.leadership)
 
+        # 5. Sync, and 6. send what has waited for that.
         self._sync()
         self._context.send_held_messages()
         if replies_first:
             self._applier.apply_slice()
 
+        # 7. Complete the waiters.
         self._pending.resolve()
         if roles.leadership is not None:
             roles.leadership.complete_waiters()

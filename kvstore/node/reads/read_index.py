@@ -61,7 +61,7 @@ class QuorumReads:
         proposal = self._revision_base.proposal
         if proposal is None:
             self._engine.read_index(done, count)
-        else:  # the revision is still that of the backup, below those that clients have seen
+        else:  # the cluster was just restored: its revision is still the backup's, below those that clients have seen
             proposal.add_done_callback(lambda _: self._read_as_leader(done, count))
 
     def try_once(self) -> "asyncio.Future[int]":

@@ -1,8 +1,17 @@
 """Where a hint (a write at level ONE) stands among the writes of its key: SM8 and SM16 of `machine`.
 
-A client that gets no response repeats its write at another node, under the same idempotency key, and goes on. The first
-node may accept the abandoned copy later, with a stamp above that of the client's next write. If that late copy is
-applied first, it would supersede the next write. So the earlier copy *backdates* it, which changes only its stamp.
+**SM8.** A hint reaches the log late, with the stamp that its node gave it. If the key's value was written or deleted at
+a higher stamp, the hint is superseded and changes nothing. Otherwise it is applied, and a delete leaves a tombstone
+even for an absent key. For example, n3 is cut off and accepts x = a at stamp 10, and the others commit x = b at 20.
+When n3 returns, x stays b.
+
+A node's clock may be fast, so the stamp is capped at `clock_drift_ms_max` ahead of the leader's wall clock, or at the
+entry's stamp if that is later. Capped hints of one node keep their order, above everything applied before.
+
+**SM16.** A client that gets no response repeats its write at another node, under the same idempotency key, and goes on.
+The first node may accept the abandoned copy later, with a stamp above that of the client's next write. If that late
+copy is applied first, it would supersede the next write. So a write counts with the lowest stamp of its copies: the
+earlier copy *backdates* the late one, which changes only its stamp.
 
 The late copy may have replaced or superseded other writes meanwhile. What those had overwritten must not come back. So
 a key has the highest stamp of all its writes, each of which counts with its earliest copy (`hint_stamps`):
@@ -12,6 +21,14 @@ a key has the highest stamp of all its writes, each of which counts with its ear
     x = a, the late copy        30       30
     x = a, the earlier copy     10       20, not 10
     x = old                     15       20: it is superseded
+
+**At older feature levels**, entries keep the results that they had then:
+
+    below 13   SM16 can take a key's stamp below that of another write.
+    below 12   SM16 lowers no stamp, and there are no delete marks (SM7).
+    below 11   A rename's tombstone has its entry's stamp (SM7). For SM8, every change of a record counts as a write of
+               its value, and `stamp_floor` stands in for a missing tombstone.
+    below 9    The tombstone of an expiry, an eviction or the end of a lease has its entry's stamp too (SM7).
 """
 
 from collections.abc import Iterable
