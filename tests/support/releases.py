@@ -31,6 +31,8 @@ RELEASE_0_17 = "6c9137f"
 """0.17.0: level 13."""
 RELEASE_0_18 = "12079e2"
 """0.18.0: level 13."""
+RELEASE_0_19 = "481d0ef"
+"""0.19.0, the last version with level 13."""
 
 
 def source_archive(commit: str) -> bytes:

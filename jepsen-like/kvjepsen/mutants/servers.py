@@ -17,6 +17,7 @@ from kvjepsen.mutants import Mutant, Patch
 from kvjepsen.mutants.events import delivery_counts_as_acknowledged, webhook_never_retried
 from kvjepsen.mutants.expiry import (
     early_deadlines,
+    early_hint_deadlines,
     late_deadlines,
     late_leases,
     uptime_deadlines,
@@ -435,6 +436,7 @@ MUTANTS: Final[dict[str, tuple[Mutant, MutantSpec]]] = {
     "short-leases": (short_leases, MutantSpec(("lease",), ("kill",))),
     "late-leases": (late_leases, MutantSpec(("lease",), ())),
     "early-deadlines": (early_deadlines, MutantSpec(("deadline",), ("kill-leader",), protocols=(REDIS,))),
+    "early-hint-deadlines": (early_hint_deadlines, MutantSpec(("deadline",), ("kill-leader",), protocols=(REDIS,))),
     "late-deadlines": (late_deadlines, MutantSpec(("deadline",), ("kill-leader",), protocols=(REDIS,))),
     "wall-clock-deadlines": (wall_clock_deadlines, MutantSpec(("deadline",), ("clock-set",), protocols=(REDIS,))),
     "wall-clock-leases": (wall_clock_leases, MutantSpec(("lease",), ("clock-jump",))),

@@ -47,6 +47,7 @@ from tests.support.releases import (
     RELEASE_0_16,
     RELEASE_0_17,
     RELEASE_0_18,
+    RELEASE_0_19,
     unpack_source,
 )
 from tests.support.steady import STEADY, eventually, wait_for
@@ -459,6 +460,8 @@ class MixedLoad:
         self._events: list[str] = []
         self._written_at_one: list[str] = []
         self._pushed: list[bytes] = []
+        self.heartbeats: list[bytes] = []
+        """The keys of the acknowledged writes at level ONE with a time to live."""
         self._tasks = [asyncio.create_task(work) for work in (self._write(), asyncio.to_thread(self._push))]
 
     async def _write(self) -> None:
@@ -482,6 +485,7 @@ class MixedLoad:
             if self._stop.is_set():
                 return
             try:
+                self._send_heartbeat(redis, b"heartbeat/%d" % number)
                 redis.set(f"cached/{number % 50}", number, px=500)
                 redis.rpush("list", number)
                 self._pushed.append(b"%d" % number)
@@ -489,6 +493,14 @@ class MixedLoad:
                 if "UPGRADEINCOMPLETE" in str(error):
                     raise
             time.sleep(0.01)
+
+    def _send_heartbeat(self, redis: Redis, key: bytes) -> None:
+        """An old version refuses it, and so does a new one until it has applied the feature level."""
+        pipeline = redis.pipeline(transaction=False)
+        pipeline.execute_command("KV.LEVEL", "one").set(key, "v", ex=3_600).execute_command("KV.LEVEL", "quorum")
+        _, reply, _ = pipeline.execute(raise_on_error=False)
+        if reply is True:
+            self.heartbeats.append(key)
 
     async def progress(self) -> None:
         """Wait until every kind of write was acknowledged some more times. Raises the error that ended the load."""
@@ -519,6 +531,7 @@ class MixedLoad:
                 return not await count("short/") and not await count("cached/")
 
             await eventually(has_expired)
+            await client.get("barrier", level="all")  # every node hands off its writes at level ONE
             assert await count("long/") == len(self._events)
             for key in self._written_at_one:
                 assert await client.get_value(key) == b"v"
@@ -530,6 +543,7 @@ class MixedLoad:
                 stored = redis.lrange("list", 0, -1)
                 acknowledged = set(self._pushed)
                 assert [each for each in stored if each in acknowledged] == self._pushed
+                assert all(0 < redis.ttl(key) <= 3_600 for key in self.heartbeats)
 
 
 @pytest.mark.long
@@ -544,9 +558,10 @@ class MixedLoad:
         (RELEASE_0_16, 12),
         (RELEASE_0_17, 13),
         (RELEASE_0_18, 13),
+        (RELEASE_0_19, 13),
     ],
     indirect=["wheels"],
-    ids=["0.11.0", "0.12.0", "0.13.0", "0.14.0", "0.15.0", "0.16.0", "0.17.0", "0.18.0"],
+    ids=["0.11.0", "0.12.0", "0.13.0", "0.14.0", "0.15.0", "0.16.0", "0.17.0", "0.18.0", "0.19.0"],
 )
 @pytest.mark.parametrize("holds", [False, True], ids=["without a hold", "with a hold and back"])
 async def test_a_recent_release_is_upgraded_under_load(
@@ -564,6 +579,7 @@ async def test_a_recent_release_is_upgraded_under_load(
     async def restart_each_node(version: Cluster, level_after: int) -> None:
         for name in topology.names:
             assert await has_level(client, old_level)
+            assert not load.heartbeats, "an older version could not apply them"
             await asyncio.to_thread(version.restart, name, 60.0)
             await load.progress()
             await check_reads_at_each_node(client, topology)
@@ -596,6 +612,7 @@ async def test_a_recent_release_is_upgraded_under_load(
                     await restart_each_node(held, old_level)
                 await restart_each_node(new, LEVEL)
                 await load.progress()
+                await eventually(lambda: len(load.heartbeats) >= 15)
             finally:
                 await load.stop()
 

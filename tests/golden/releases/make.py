@@ -12,9 +12,10 @@ runs with the Python of KV. Each data set NAME has these files:
 
     NAME.tar.xz     the data directory `n1` (and `n2`, `n3`) as the processes left it. Needs GNU cp and tar
     NAME.json       what a node reported before it stopped (`contents`), and when; requests that must get the same
-                    response again (`repeats`); writes that no leader had yet (`pending`); Redis commands with their
-                    replies (`redis`); remaining times to live (`pttls`); the arguments and the result of
-                    `level_9.observe` (`level_9`); the result of a later level's `observe` (`level_10` and so on)
+                    response again (`repeats`); writes that no leader had yet (`pending`), and their times to live
+                    (`pending_hours`); Redis commands with their replies (`redis`); remaining times to live (`pttls`);
+                    the arguments and the result of `level_9.observe` (`level_9`); the result of a later level's
+                    `observe` (`level_10` and so on)
     NAME.kvsnap     a backup; NAME.kvsnap.json has its contents
 
 `encrypted-*` are encrypted with the keys in keys-of-tests, which protect nothing.
@@ -34,7 +35,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from urllib.parse import quote
 
-from tests.golden.releases import level_9, level_10, level_11, level_12, level_13
+from tests.golden.releases import level_9, level_10, level_11, level_12, level_13, level_14
 from tests.golden.releases.clients import LONG_S, PASSWORD, TIMEOUT_S, HttpClient, redis, redis_connection, wait_until
 
 KEYS = "keys-of-tests"
@@ -46,6 +47,7 @@ LATER_LEVELS = {
     "named": ("level_11", level_11),
     "marked": ("level_12", level_12),
     "stamped": ("level_13", level_13),
+    "heartbeats": ("level_14", level_14),
 }
 """For each data set of a level above 9: its field in NAME.json, and the module that writes and observes it."""
 
@@ -582,16 +584,20 @@ class DataSetWriter:
             self.start(stack, nodes)
             for node in nodes[1:]:
                 node.stop()
+            expected["pending_hours"] = {"heartbeat": 2}
             for key, value, name in (
                 ("hinted", b"first", None),
                 ("hinted", b"second", None),
                 ("named", b"once", "hint"),
+                ("heartbeat", b"expires", None),
                 ("2/binary", None, None),
                 ("2/long", b"\x00\xff", None),
             ):
                 headers = {} if name is None else {"Idempotency-Key": name}
                 method = "DELETE" if value is None else "PUT"
-                response = client(method, f"/v1/kv/{quote(key)}?level=one", value, headers)
+                hours = expected["pending_hours"].get(key)
+                ttl = f"&ttl_seconds={hours * level_14.HOUR_S}" if hours else ""
+                response = client(method, f"/v1/kv/{quote(key)}?level=one{ttl}", value, headers)
                 if client("GET", f"/v1/receipts/{response['receipt']}")["state"] != "pending":
                     raise RuntimeError("a leader had it already")
                 expected["pending"].append([key, None if value is None else b64(value), response["receipt"]])

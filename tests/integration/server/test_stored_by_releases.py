@@ -23,7 +23,7 @@ from kvstore.encryption.envelope import WrongKey
 from kvstore.model.features import COLLECTIONS, VALUE_STAMPS
 from kvstore.server import Server
 from kvstore.testing.cluster import silence_logs
-from tests.golden.releases import level_9
+from tests.golden.releases import level_9, level_14
 from tests.golden.releases.clients import LONG_S, HttpClient, redis, wait_until
 from tests.golden.releases.make import AGE_S, KEYS, LATER_LEVELS, contents
 from tests.support.servers.loop_clock import LoopClock
@@ -150,6 +150,8 @@ def assert_pending_writes_committed(server: HttpClient, recorded: dict[str, Any]
     for key, value in expected.items():
         status, record = server.request("GET", f"/v1/kv/{key}", headers={"Accept": "application/json"})
         assert (status, record.get("value_base64")) == (404 if value is None else 200, value)
+    for key, hours in recorded.get("pending_hours", {}).items():
+        assert level_14.hours_to_live(server)[key] == hours
 
 
 def unpack(stored: Path, tmp_path: Path) -> Path:
