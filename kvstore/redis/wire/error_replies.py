@@ -114,7 +114,8 @@ MEANINGS: Final = {
     "DISCARDED": "another leader's entry took the write's place in the log; nothing was applied, nor will it be",
     "TIMEOUT": "a read was not confirmed in time",
     "READONLY": "a removed or fenced node, or level `one` at a non-voter: try another node",
-    "LEVELONE": "the command's result depends on the present value, which level `one` does not know: `KV.LEVEL quorum`",
+    "LEVELONE": "the command, or one of its options, needs a majority, and the connection is at level `one`: send "
+    "`KV.LEVEL quorum`",
     "CONTENDED": "other nodes' clients kept changing the same keys, or a key was busy for too long; nothing "
     "was applied",
     "OVERLOADED": "the bound that the error names was reached; nothing was applied; try again in a moment",
