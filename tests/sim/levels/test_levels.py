@@ -2,6 +2,8 @@
 
 import asyncio
 from contextlib import nullcontext
+from functools import partial
+from unittest import mock
 
 import pytest
 
@@ -10,6 +12,8 @@ from kvstore.errors import DeadlineExceeded, Divergence, KvError, MembersUnreach
 from kvstore.model.commands import MUST_BE_ABSENT
 from kvstore.model.results import Receipt
 from kvstore.node.base.alarms import CLOCK_DRIFT, DIVERGENCE
+from kvstore.node.hinted.drains import Drains
+from kvstore.node.reads.all_reads import ReplicaComparison
 from kvstore.state.base.records import metadata, record_of
 from kvstore.testing import SimCluster
 from kvstore.testing.disk import LOST
@@ -248,6 +252,42 @@ def test_level_all_is_refused_while_a_voter_is_unreachable(cluster) -> None:
 
     heal(cluster)
     assert running(cluster, leader).machine.revision == 0
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+def test_refusal_without_a_majority_says_how_many_voters_its_level_needs(cluster, fault) -> None:
+    survivor, *lost = leader_and_followers(cluster)
+    for name in lost:
+        getattr(cluster, fault)(name)
+    cluster.run_for(5.0)
+    started_s = cluster.time.now
+
+    for request in (partial(write, cluster, survivor, b"k", b"v"), partial(read, cluster, survivor, b"k")):
+        with pytest.raises(NoQuorum, match="2 are needed") as at_quorum:
+            request(QUORUM)
+        with pytest.raises(KvError, match=f"^level all needs every voter; unreachable from {survivor}: ") as at_all:
+            request(ALL)
+        assert (at_quorum.value.required, at_all.value.required) == (2, 3)
+        assert at_all.value.missing == tuple(sorted(lost))
+    assert cluster.time.now - started_s < 0.1
+
+
+def test_read_at_level_all_that_loses_its_majority_requires_every_voter(cluster) -> None:
+    leader, survivor, other = leader_and_followers(cluster)
+
+    async def lose_majority_after_the_drain(*_, **__):
+        cluster.kill(leader)
+        cluster.kill(other)
+        await asyncio.sleep(2.0)
+        return NODES
+
+    with (
+        mock.patch.object(ReplicaComparison, "survey", mock.AsyncMock(return_value=None)),
+        mock.patch.object(Drains, "drain_all_voters", lose_majority_after_the_drain),
+        pytest.raises(NoQuorum, match="level all needs every voter") as refused,
+    ):
+        read(cluster, survivor, b"k", ALL)
+    assert (refused.value.required, refused.value.outcome) == (3, None)
 
 
 def test_voter_lost_during_level_all_write_is_named_in_a_504_committed_error(cluster) -> None:
