@@ -221,6 +221,7 @@ def _long_stages(commit: str) -> list[Stage]:
         _fuzzing("fuzz-tls", "--tls", "--frames=20000", "--requests=5000", "--api-requests=0", "--commands=5000",
                  "--calls=100000"),
         Stage("audit", _module("tests.tools.lock_audit"), size=Size.LONG, skip_status=3, downloads=True),
+        Stage("lowest-versions", _module("tests.tools.lowest_versions", SCRATCH), size=Size.LONG, downloads=True),
         *map(_client_combinations, range(4)),
         _combinations("three", commit, "--nodes=3", "--combinations=3"),
         _combinations("five-pairs", commit, "--nodes=5", "--combinations=2"),
