@@ -32,7 +32,9 @@ CALL: Final = 1
 RETURN: Final = 2
 
 _DEPTH_MAX: Final = 64  # the deepest nesting of a script's reply
+# The cache of compiled scripts. A script that has left it is compiled again: the node keeps the texts for EVALSHA.
 _SCRIPTS_MAX: Final = 256
+_COMPILED_BYTES_MAX: Final = 4 << 20
 _GARBAGE_BYTES_MAX: Final = 1 << 20  # garbage may exceed the size of the cached scripts by this much
 # Commands that need no reply are collected up to these bounds before they are sent.
 _SENT_WORDS_MAX: Final = 384
@@ -84,7 +86,7 @@ class Sandbox:
             tables[library.encode()] = lua.table_from(guarded_members)
 
         sandbox = Path(__file__).with_name("sandbox.lua").read_bytes()
-        self._run = lua.execute(sandbox, lua.table_from(tables), null, _SCRIPTS_MAX)
+        self._run = lua.execute(sandbox, lua.table_from(tables), null, _SCRIPTS_MAX, _COMPILED_BYTES_MAX)
         self._live_bytes = lua.get_memory_used()  # after the last full collection
         self._reset()
 
@@ -118,11 +120,8 @@ class Sandbox:
 
     def _collect_garbage(self) -> None:
         """Free what a large script has left. At its memory limit, Lua 5.1 fails without collecting first."""
-        used_bytes = self._lua.get_memory_used()
-        self._live_bytes = min(self._live_bytes, used_bytes)  # the cached scripts may have been dropped
-
         # A collection walks all cached scripts, so it waits until it can free as much as they take.
-        if used_bytes > 2 * self._live_bytes + _GARBAGE_BYTES_MAX:
+        if self._lua.get_memory_used() > 2 * self._live_bytes + _GARBAGE_BYTES_MAX:
             self._lua.gccollect()
             self._live_bytes = self._lua.get_memory_used()
 

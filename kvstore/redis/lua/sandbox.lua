@@ -1,6 +1,7 @@
 -- The environment of scripts. The Python functions stay upvalues: a script sees only Lua values.
-local python, null, scripts_max = ...
+local python, null, scripts_max, compiled_bytes_max = ...
 
+local dump = string.dump
 string.dump = nil
 getmetatable("").__metatable = false
 
@@ -111,8 +112,19 @@ local function environment(keys, arguments)
     })
 end
 
-local compiled, count = {}, 0
+-- Compiled scripts by their text. They share Lua's memory with the running script, so all are dropped at a bound.
+local compiled, compiled_count, compiled_bytes = {}, 0, 0
 local NO_GLOBALS = {}
+
+local function cache(text, script)
+    local bytes = #text + #dump(script) -- the bytecode can be many times as large as the text
+    if compiled_count >= scripts_max or compiled_bytes + bytes > compiled_bytes_max then
+        compiled, compiled_count, compiled_bytes = {}, 0, 0
+    end
+    compiled[text] = script
+    compiled_count = compiled_count + 1
+    compiled_bytes = compiled_bytes + bytes
+end
 
 local function compile(text)
     if not compiled[text] then
@@ -120,8 +132,7 @@ local function compile(text)
         local code = text:gsub("^#![^\n]*", "")
         local script, message = loadstring(code, "@user_script")
         if not script then return nil, message end
-        if count >= scripts_max then compiled, count = {}, 0 end
-        compiled[text], count = loadstring(internal.prepared(code), "@user_script") or script, count + 1
+        cache(text, loadstring(internal.prepared(code), "@user_script") or script)
     end
     return compiled[text]
 end
@@ -148,8 +159,6 @@ return function(text, keys, arguments)
     setfenv(script, NO_GLOBALS) -- or the cached script would keep its arguments in memory
     if ok then return value end
     if type(value) ~= "table" then -- out of memory: no handler has run
-        compiled, count = {}, 0 -- large scripts may have taken the room, and would fail the next call too
-        collectgarbage()
         return {err = "ERR " .. tostring(value)}
     end
     return {err = value[1] .. " script: " .. redis.sha1hex(text) .. ", on @user_script:" .. value[2] .. "."}

@@ -123,12 +123,20 @@ async def test_arguments_of_earlier_scripts_do_not_count_against_the_memory_limi
         assert await redis("EVAL", f"return {number}", 0, str(number).rjust(LARGE_BYTES)) == number
 
 
-@pytest.mark.parametrize("cached", [150, 250], ids=["below half of the memory", "above half"])
-async def test_cached_scripts_are_dropped_when_memory_runs_out(redis, cached):
-    for number in range(cached):  # each has 100 kB of text, and as much again in compiled constants
-        assert await redis("EVAL", f"local padding = '{number}{'x' * 100_000}' return {number}", 0) == number
+@pytest.mark.parametrize(
+    ("body", "count"),
+    [(f"local padding = '{'x' * 100_000}'", 100), ("f = function() end " * 1_000, 100)],
+    ids=["long text", "short text that compiles to far more"],
+)
+async def test_cached_scripts_leave_the_memory_to_the_running_one(redis, body, count):
+    for number in range(count):
+        assert await redis("EVAL", f"if false then local f {body} end return {number}", 0) == number
+        if number % 50 == 49:
+            assert await redis("EVAL", FILL_50_MB, 0, number) == 500
 
-    assert "not enough memory" in await redis("EVAL", FILL_50_MB, 0, "first")
+
+async def test_script_that_runs_out_of_memory_leaves_it_to_the_next(redis):
+    assert "not enough memory" in await redis("EVAL", FILL_50_MB.replace("500", "700"), 0, "first")
     assert [await redis("EVAL", FILL_50_MB, 0, run) for run in range(3)] == [500] * 3
 
 
