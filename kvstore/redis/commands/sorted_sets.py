@@ -6,6 +6,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
+from kvstore import limits
 from kvstore.model import steps
 from kvstore.model.steps import SORTED_SET
 from kvstore.redis.command import integer, options, upper, value_of
@@ -479,6 +480,7 @@ def _store(view: View, destination: bytes, totals: Mapping[bytes, float]) -> Rep
 
 
 _row: Final = rows_of("sorted-set")
+_RESULT_BOUND: Final = f"The result has {limits.REDIS_COMMAND_BYTES_MAX >> 20} MiB at most."
 _BLOCKS: Final[dict[str, Any]] = {"keys": (1, -2, 1), "served": blocking(SORTED_SET)}
 
 
@@ -499,7 +501,8 @@ COMMANDS: Final = (
         zinterstore,
         "read write delete",
         "Stores the intersection.",
-        differs=f"The number of sources times the size of the smallest is {_INTERSECTION_LOOKUPS_MAX:,} at most.",
+        differs=f"The number of sources times the size of the smallest is {_INTERSECTION_LOOKUPS_MAX:,} at most. "
+        f"{_RESULT_BOUND}",
         keys_in=_destination_and_sources,
         blind=False,
     ),
@@ -509,7 +512,7 @@ COMMANDS: Final = (
         zunionstore,
         "read write delete",
         "Stores the union.",
-        differs=f"The sources have {_UNION_MEMBERS_MAX:,} members at most in all.",
+        differs=f"The sources have {_UNION_MEMBERS_MAX:,} members at most in all. {_RESULT_BOUND}",
         keys_in=_destination_and_sources,
         blind=False,
     ),
