@@ -22,7 +22,9 @@ from kvstore.util.plurals import plural
 ROOM_SHARE_MIN: Final = 0.1
 ROOM_BYTES_MIN: Final = 1 << 30  # with less free space, a disk gets advice
 ROOM_BYTES_FEW: Final = 128 << 20  # with less, it counts as full
-DATA_SHARE_MAX: Final = 0.2  # of a volume; the rest is for the log and further snapshots
+VOLUME_BASE_BYTES: Final = 150 << 20  # what a node needs without any data (docs/operations/sizing.md)
+DATA_BOUND_BYTES_MIN: Final = 4 << 20  # a quarter of it is the lowest valid history_bytes_max
+DATA_SHARE_MAX: Final = 0.2  # of a volume beyond VOLUME_BASE_BYTES; the rest is for the log and further snapshots
 SYNC_S_SLOW: Final = 0.1
 SYNC_SHARE: Final = 0.99  # the quantile of the sync durations that is judged
 LOOP_LAG_S_LONG: Final = 0.25
@@ -110,7 +112,7 @@ def _data_bound_advice(evidence: Evidence) -> list[Finding]:
 
     # Every node stores what the leader admits, and any node may lead.
     smallest = min(sizes, key=lambda name: sizes[name])
-    safe_bytes = sizes[smallest] * DATA_SHARE_MAX
+    safe_bytes = (sizes[smallest] - VOLUME_BASE_BYTES) * DATA_SHARE_MAX
     if max(bounds) <= safe_bytes:
         return []
 
@@ -119,8 +121,12 @@ def _data_bound_advice(evidence: Evidence) -> list[Finding]:
         f"data_bytes_max ({human_bytes(int(max(bounds)))}), and may then stay full after deletes"
     )
     advised_bytes = min(safe_bytes, *bounds)  # a lower bound may be all that a node's memory allows
-    if any(stored >= DATA_ALARM_SHARE * advised_bytes for stored in evidence.values("kv_data_bytes").values()):
-        todo = "enlarge the volume to five times data_bytes_max; a bound that suits it now is too low for the data"
+    stored_bytes = max(evidence.values("kv_data_bytes").values(), default=0)
+    if safe_bytes < DATA_BOUND_BYTES_MIN or stored_bytes >= DATA_ALARM_SHARE * advised_bytes:
+        todo = (
+            f"enlarge the volume to {VOLUME_BASE_BYTES >> 20} MiB plus five times data_bytes_max; "
+            "it is too small for a bound that suits the data"
+        )
     else:
         # A history that was sized for the old bound, as by `listen_etcd`, could alone fill the new one.
         history_bytes = min(advised_bytes * ETCD_HISTORY_DATA_SHARE, ETCD_HISTORY_BYTES_MAX)

@@ -211,7 +211,7 @@ class TestDataBound:
     @pytest.mark.parametrize(
         ("changes", "todo"),
         [
-            pytest.param({}, "set data_bytes_max=819MiB ", id="a fifth of the smallest volume"),
+            pytest.param({}, "set data_bytes_max=789MiB ", id="a fifth of what 150 MiB leave"),
             pytest.param({"kv_data_limit_bytes": GIB / 2}, "set data_bytes_max=512MiB ", id="raises no node's bound"),
             pytest.param({"kv_data_bytes": 0.8 * GIB}, "enlarge the volume", id="the data is too large already"),
             pytest.param({"kv_data_bytes": 0.7 * GIB}, "enlarge the volume", id="the bound would raise an alarm"),
@@ -228,7 +228,19 @@ class TestDataBound:
         assert report.findings[0].todo.startswith(todo)
         assert finding_codes(diagnose(*scrapes)) == []
 
-    @pytest.mark.parametrize(("volume_gib", "history_mib"), [(2, 102), (200, 512)])
+    @pytest.mark.parametrize(
+        ("volume_mib", "todo"),
+        [(100, "enlarge"), (153, "enlarge"), (160, "enlarge"), (169, "enlarge"), (170, "set data_bytes_max=4MiB ")],
+    )
+    def test_volume_without_room_for_a_valid_bound_is_too_small(self, volume_mib: int, todo: str) -> None:
+        node = metrics(kv_disk_size_bytes=volume_mib << 20, kv_data_limit_bytes=32 << 20, kv_data_bytes=0)
+
+        report = examine(Evidence(cluster(dict.fromkeys(NAMES, node)), now_s=NOW_S, production=True))
+
+        (finding,) = (finding for finding in report.findings if finding.code == "data_bound")
+        assert finding.todo.startswith(todo)
+
+    @pytest.mark.parametrize(("volume_gib", "history_mib"), [(2, 94), (200, 512)])
     def test_advice_keeps_the_history_from_filling_the_lower_bound(self, volume_gib: int, history_mib: int) -> None:
         size = volume_gib * GIB
         node = metrics(kv_disk_size_bytes=size, kv_disk_free_bytes=size, kv_data_limit_bytes=size / 2)
@@ -241,8 +253,8 @@ class TestDataBound:
     @pytest.mark.parametrize(
         "changes",
         [
-            pytest.param({"kv_disk_size_bytes": 5 * GIB}, id="exactly a fifth"),
-            pytest.param({"kv_disk_size_bytes": 4 * GIB, "kv_data_limit_bytes": 819 << 20}, id="advice was followed"),
+            pytest.param({"kv_disk_size_bytes": 5 * GIB + (150 << 20)}, id="exactly what sizing.md asks for"),
+            pytest.param({"kv_disk_size_bytes": 4 * GIB, "kv_data_limit_bytes": 789 << 20}, id="advice was followed"),
             pytest.param({"kv_disk_size_bytes": 0}, id="the file system reports no size"),
             pytest.param({"kv_disk_size_bytes": 4 * GIB, "kv_data_limit_bytes": None}, id="no bound is reported"),
         ],
