@@ -7,11 +7,13 @@ A string without a time to live is `{"key"|"key_base64", "value"|"value_base64"}
     {"key": text, "value": base64, "flags"}                                     consul kv export
     {"Key": text, "Value": base64, "Flags", "LockIndex", ...}                   Consul's HTTP API
     {"db", "key", "ttl", "type", "value", "size"}                               redis-dump
+    {"key", "value", "base64", "expiration", "expiration_ttl", "metadata"}      a bulk file of Cloudflare's Workers KV
 """
 
 import base64
 import json
 import math
+import re
 import time
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
@@ -29,8 +31,13 @@ _SURE_CHARS: Final = 8  # shorter text without padding may be valid base64 by ch
 _SHORT_TEXT_BYTES: Final = 64  # up to this length, text is preferred even if base64 is shorter
 _NAMES_SHOWN_MAX: Final = 5
 _KINDS: Final = {list: "a list", dict: "an object", bool: "true or false", type(None): "null"}
-_EXPIRY_MEMBERS: Final = ("expires_at_ms", "ttl_ms", "ttl", "ttl_seconds")
-_COMMON_MEMBERS: Final = frozenset({"key", "key_base64", "value", "value_base64", "db", "lease", *_EXPIRY_MEMBERS})
+_TTL_MEMBERS: Final = ("ttl_ms", "ttl", "ttl_seconds", "expiration_ttl")
+_COMMON_MEMBERS: Final = frozenset(
+    {"key", "key_base64", "value", "value_base64", "db", "lease", "expires_at_ms", "expiration", *_TTL_MEMBERS}
+)
+_UNIX_SECONDS_BOUNDS: Final = (10**9, 10**11)  # other numbers are more likely a duration, or milliseconds
+_WORD: Final = re.compile("[A-Z]?[a-z][a-z0-9]*|[A-Z0-9]+(?![a-z])")  # of a name in snake_case or camelCase
+_UNSET: Final = ("", "0", "-1", "False")
 # What a store assigns to each write. It is not data, and starts again in the copy.
 _REVISION_MEMBERS: Final = frozenset({"create_revision", "mod_revision", "version", "stamp"})
 _CONSUL_MEMBERS: Final = frozenset({"Key", "Value", "Session", "CreateIndex", "ModifyIndex", "LockIndex"})
@@ -73,21 +80,36 @@ def parse_record(item: Any, form: str | None = None) -> Record:
     expires_at_ms = _deadline_ms(item)
     lease = item.get("lease") or item.get("Session")  # the latter is Consul's
     has_lease = bool(lease) and str(lease) != "0"
+    ignored = _ignored_members(item, form or format_of(item), typed)
+    for name in ignored:
+        if _changes_meaning(name, item[name]):
+            raise ValueError(f'"{name[:64]}" seems to give an expiry or encoding that is unknown: convert or remove it')
+
     return Record(
         part,
         expires_at_ms,
         leased=has_lease and expires_at_ms is None,
         database=None if item.get("db") is None else whole_number("db", item["db"]),
-        ignored=_ignored_members(item, form or format_of(item), typed),
+        ignored=ignored,
     )
 
 
 def _deadline_ms(item: dict[str, Any]) -> int | None:
-    """The deadline that any member gives. `expires_at_ms` takes precedence."""
+    """The deadline that any member gives. `expires_at_ms` comes first, and `expiration` last, as at Cloudflare."""
     if item.get("expires_at_ms") is not None:
         return whole_number("expires_at_ms", item["expires_at_ms"])
+    return _deadline_of_ttl_ms(item) or _expiration_ms(item)
 
-    ttl_members = [name for name in _EXPIRY_MEMBERS if item.get(name) is not None]
+
+def _expiration_ms(item: dict[str, Any]) -> int | None:
+    expiration = item.get("expiration")
+    if expiration is None or str(expiration) == "0":
+        return None
+    return whole_number("expiration", expiration, *_UNIX_SECONDS_BOUNDS) * 1_000
+
+
+def _deadline_of_ttl_ms(item: dict[str, Any]) -> int | None:
+    ttl_members = [name for name in _TTL_MEMBERS if item.get(name) is not None]
     if len(ttl_members) > 1:
         raise ValueError(f'give "{ttl_members[0]}" or "{ttl_members[1]}", but not both')
     if not ttl_members:
@@ -125,6 +147,8 @@ def _ignored_members(item: dict[str, Any], form: str, typed: bool) -> tuple[str,
         names -= {"type", "part", "more"}
     elif item.get("type") == "string":
         names.remove("type")
+    if not typed and isinstance(item.get("base64"), bool):
+        names.remove("base64")
     if "mod_revision" in item:
         names -= _REVISION_MEMBERS
     if _is_from_redis_dump(item):
@@ -133,6 +157,16 @@ def _ignored_members(item: dict[str, Any], form: str, typed: bool) -> tuple[str,
         unset_flags = {name for name in ("flags", "Flags") if str(item.get(name)) in ("0", "0.0")}
         names -= _CONSUL_MEMBERS | unset_flags
     return tuple(sorted(names))
+
+
+def _changes_meaning(name: str, value: Any) -> bool:
+    """Whether an unknown member seems to say that the key expires, or that its value is encoded."""
+    if str(value) in _UNSET:
+        return False
+    words = [word.lower() for word in _WORD.findall(name)]
+    if "encoding" in words:  # dumps of Redis also name its internal encodings, which do not matter
+        return str(value).lower() in ("base64", "base64url", "hex", "gzip")
+    return any(word in ("ttl", "base64") or word.startswith("expir") for word in words)
 
 
 def encode_line(key: bytes, value: bytes) -> bytes:
@@ -168,6 +202,11 @@ def decode_item(item: Any, form: str | None = None) -> tuple[bytes, bytes]:
         names = ", ".join(list(item)[:_NAMES_SHOWN_MAX])
         raise ValueError(f'expected "key" and "value", found {names or "nothing"}')
     value = item.get("value")
+    if item.get("base64") is True and "value_base64" not in item:
+        decoded = _decode(value)
+        if decoded is None:
+            raise ValueError('"base64" is true, but "value" is not base64')
+        return _text_field(item, "key"), decoded
     if isinstance(value, bool):
         item = item | {"value": json.dumps(value)}
     return _text_field(item, "key"), value_field(item)

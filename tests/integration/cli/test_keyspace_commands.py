@@ -6,6 +6,7 @@ import json
 import shlex
 import shutil
 import subprocess
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import NamedTuple
@@ -385,17 +386,66 @@ async def test_every_reply_of_pttl_is_a_valid_ttl_ms(kv, store: MemoryStore, con
     assert hours == {b"never": None, b"hour": 1, b"year 9999": 36_600 * 24}
 
 
+async def test_bulk_file_of_cloudflare_is_decoded_and_keeps_its_expiries(kv, store: MemoryStore) -> None:
+    in_two_hours = int(time.time()) + 7_200
+    records = [
+        {"key": "cf/image", "value": "/wA=", "base64": True, "metadata": {"width": 1}},
+        {"key": "cf/text", "value": "aGk=", "base64": False, "expiration": None},
+        {"key": "cf/ttl", "value": "x", "expiration_ttl": 3_600},
+        {"key": "cf/deadline", "value": "aGk=", "base64": True, "expiration": in_two_hours},
+        {"key": "cf/both", "value": "x", "expiration": in_two_hours, "expiration_ttl": 3_600},
+        {"key": "cf/unset", "value": "x", "expiration": 0, "expiration_ttl": 0},
+        {"key": "cf/past", "value": "x", "expiration": 1_578_435_000},
+    ]
+    Path("file").write_text(json.dumps(records, indent=2))
+
+    summary = json.loads((await kv("import file -o json")).out)
+
+    assert (summary["expired"], summary["ignored"]) == (1, {"metadata": 1})
+    hours = {key: ttl for (key, _), (_, ttl) in typed_values(store, b"cf/").items()}
+    assert hours == {b"image": None, b"text": None, b"ttl": 1, b"deadline": 2, b"both": 1, b"unset": None}
+    values = [store.machine.get(key).value for key in (b"cf/image", b"cf/text", b"cf/deadline")]
+    assert values == [b"\xff\x00", b"aGk=", b"hi"]
+
+
+@pytest.mark.parametrize(
+    "members",
+    [
+        {"base64": True, "value": "not base64"},
+        {"base64": "true"},
+        {"base64": True, "type": "list", "value": ["aGk="]},
+        {"expiration": 3_600},
+        {"expiration": 1_900_000_000_000},
+        {"expiration": "2030-01-01T00:00:00Z"},
+        {"expiration_ttl": "soon"},
+        {"expirationTtl": 60},
+        {"TTL": 5},
+        {"expireat": 1_900_000_000},
+        {"isBase64Encoded": True},
+        {"encoding": "base64"},
+    ],
+    ids=json.dumps,
+)
+async def test_file_is_refused_if_it_has_an_unknown_encoding_or_expiry(kv, store: MemoryStore, members: dict) -> None:
+    write_lines({"key": "new/first", "value": "x"}, {"key": "new/second", "value": "aGk=", **members})
+
+    refusal = await kv("import file", code=Exit.INVALID)
+
+    assert f'"{next(iter(members))}"' in refusal.err
+    assert not typed_values(store, b"new/")
+
+
 async def test_members_that_are_not_stored_get_a_warning(kv) -> None:
     write_lines(
         {"key": "a", "flags": 42, "value": "eA=="},
         {"key": "b", "flags": 0, "value": "eA=="},
-        {"key": "c", "value": "x", "version": 3, "TTL": 5},
-        {"key": "d", "type": "list", "value": ["x"] * 1_001, "TTL": 5},
+        {"key": "c", "value": "x", "version": 3, "throttle": 5, "TTL": 0, "encoding": "embstr"},
+        {"key": "d", "type": "list", "value": ["x"] * 1_001, "throttle": 5},
         json.loads((await kv("get plain -o json")).out),
     )
 
     out, err = await kv("import file -o json")
-    assert json.loads(out)["ignored"] == {"flags": 1, "version": 1, "TTL": 2}
+    assert json.loads(out)["ignored"] == {"flags": 1, "version": 1, "throttle": 2, "TTL": 1, "encoding": 1}
     assert err.count("warning: ignored the member 'flags' of 1 key") == 1
 
 
