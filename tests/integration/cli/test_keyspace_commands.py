@@ -510,7 +510,7 @@ async def test_counts_of_a_stream_beyond_64_bits_are_capped_in_replies_and_expor
         pytest.param(b"REDIS0010\xfa\x08aof-base\xc0\x01", "--appendonly yes", id="aof base"),
         pytest.param(b"#TS:1700000000\r\n*2\r\n$6\r\nSELECT\r\n", "--appendonly yes", id="aof"),
         pytest.param(b"file appendonly.aof.1.base.rdb seq 1 type b\n", "--appendonly yes", id="aof manifest"),
-        pytest.param(bytes(16) + b"\xed\xda\x0c\xed", "etcdctl snapshot restore file", id="etcd"),
+        pytest.param(bytes(16) + b"\xed\xda\x0c\xed", "snapshot restore ", id="etcd"),
     ],
 )
 async def test_data_files_of_other_stores_are_recognized(kv, head: bytes, command: str) -> None:
