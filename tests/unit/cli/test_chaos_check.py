@@ -139,7 +139,7 @@ def test_key_that_exceeds_the_time_limit_gives_unknown(tmp_path: Path) -> None:
             (
                 [str(ROOT / "jepsen-like/corpus/kv/c01-ok.txt"), "--format", "jepsen"],
                 7,
-                "c01-ok.txt:1: not a line of Jepsen's",
+                "c01-ok.txt:1: this is not a test of registers",
             ),
             (
                 [str(ROOT / "jepsen-like/corpus/kv/c01-ok.txt"), "--format", "porcupine-kv", "--model", "register"],

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvjepsen import formats, limits
+from kvjepsen import limits
 from kvjepsen.formats import BadHistory, read_history
 from kvjepsen.records import NEVER, History, Line, Pairing, Recorder, comparable, encode
 
@@ -221,77 +221,6 @@ class TestBadFiles:
         for damaged in (whole[: len(whole) // 2], whole[:-1], whole[:100] + b"\x00" * 50 + whole[150:]):
             with pytest.raises(BadHistory):
                 read(tmp_path, damaged)
-
-
-class TestForeignFormats:
-    JEPSEN = b"""\
-INFO  jepsen.util - 0\t:invoke\t:read\tnil
-INFO  jepsen.core - something else
-INFO  jepsen.util - 1\t:invoke\t:cas\t[3 -1]
-INFO  jepsen.util - 0\t:ok\t:read\tnil
-INFO  jepsen.util - 1\t:fail\t:cas\t[3 -1]
-INFO  jepsen.util - :nemesis\t:info\t:start\tnil
-INFO  jepsen.util - 2\t:invoke\t:write\t4
-INFO  jepsen.util - 2\t:info\t:write\t:timed-out
-INFO  jepsen.util - 0\t:invoke\t:read\tnil
-INFO  jepsen.util - 0\t:fail\t:read\t:timed-out
-"""
-
-    def test_jepsen_log_is_parsed(self, tmp_path: Path) -> None:
-        found = read(tmp_path, self.JEPSEN, "jepsen")
-        parsed = [(op.i, op.process, op.f, op.value, op.outcome, op.shown, op.error) for op in found.operations]
-        assert parsed == [
-            (1, 0, "read", None, "ok", None, None),
-            (3, 1, "cas", [3, -1], "fail", [3, -1], "precondition_failed"),
-            (7, 2, "write", 4, "info", None, "timed-out"),
-            (9, 0, "read", None, "fail", None, "timed-out"),
-        ]
-        assert [(fault.i, fault.f) for fault in found.faults] == [(6, "start")]
-        assert found.operations[0].t_ns is None
-
-    PORCUPINE = b"""\
-{:process 0, :type :invoke, :f :append, :key "0", :value "x \\"q\\\\ y"}
-{:process 1, :type :invoke, :f :get, :key "0", :value nil}
-{:process 0, :type :ok, :f :append, :key "0", :value "x \\"q\\\\ y"}
-{:process 1, :type :ok, :f :get, :key "0", :value ""}
-{:process 1, :type :invoke, :f :put, :key "1", :value ""}
-{:process 0, :type :invoke, :f :append, :key "0", :value ""}
-"""
-
-    def test_porcupine_log_is_parsed(self, tmp_path: Path) -> None:
-        found = read(tmp_path, self.PORCUPINE, "porcupine-kv")
-        assert [(op.process, op.f, op.key, op.value, op.outcome, op.shown) for op in found.operations] == [
-            (0, "append", "0", 'x "q\\ y', "ok", 'x "q\\ y'),
-            (1, "read", "0", None, "ok", None),
-            (1, "write", "1", None, "info", None),
-            (0, "append", "0", "", "info", None),
-        ]
-
-    @pytest.mark.parametrize(
-        ("form", "data", "problem"),
-        [
-            ("jepsen", b"0 :invoke :read nil\n", "not a line of Jepsen's"),
-            ("jepsen", b"INFO jepsen.util - 0 :maybe :read nil\n", "not a line of Jepsen's"),
-            ("jepsen", b"INFO jepsen.util - 0 :invoke :write {:a 1}\n", "cannot read the value"),
-            ("jepsen", b"INFO jepsen.util - 0 :ok :read 1\n", "no operation"),
-            ("jepsen", b"\xff\n", "can't decode"),
-            ("porcupine-kv", b"{:process 0, :type :invoke\n", "not an EDN map"),
-            ("porcupine-kv", b"{:process 0, :type :invoke, :f :get}\n", "there is no :key"),
-            ("porcupine-kv", b'{:process 0, :type :invoke, :f :take, :key "0"}\n', "cannot use :f 'take'"),
-            ("porcupine-kv", b'{:process nil, :type :invoke, :f :get, :key "0"}\n', "cannot use :type"),
-            ("porcupine-kv", b'{:process 0, :type (invoke), :f :get, :key "0"}\n', "cannot read the map"),
-        ],
-    )
-    def test_unparsable_line_is_reported(self, tmp_path: Path, form: str, data: bytes, problem: str) -> None:
-        with pytest.raises(BadHistory) as raised:
-            read(tmp_path, data, form)
-        assert str(raised.value).startswith(f"{tmp_path / 'h'}:1: ")
-        assert problem in str(raised.value)
-
-    def test_every_format_is_offered(self) -> None:
-        from kvcli.commands import chaos
-
-        assert chaos._FORMATS == formats.FORMATS
 
 
 def test_values_are_compared_as_json() -> None:

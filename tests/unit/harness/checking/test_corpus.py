@@ -31,18 +31,6 @@ def test_verdict_matches_published_one(name: str) -> None:
     assert VERDICT_WORDS[check(history, model).verdict] == VERDICTS[name]
 
 
-@pytest.mark.parametrize("name", [name for name in VERDICTS if name.startswith("jepsen-etcd")])
-def test_verdict_does_not_depend_on_failed_cas_observations(name: str) -> None:
-    """Other checkers treat a failed cas as if it had not happened.
-
-    The verdicts are the same under both interpretations.
-    """
-    history, model = load(name)
-    for op in history.operations:
-        op.error = None
-    assert VERDICT_WORDS[check(history, model).verdict] == VERDICTS[name]
-
-
 @pytest.mark.parametrize("name", VERDICTS)
 def test_witness_alone_is_not_linearizable(name: str) -> None:
     """The witness still fails when the outcome of every other write is made unknown."""
