@@ -44,6 +44,15 @@ EXAMPLES = settings(
 KEYS = {"plain": NO_KEYS, "encrypted": vault(1)}
 ENCRYPTION_MODES = st.sampled_from(sorted(KEYS))
 
+# Offsets. A header starts with its magic, its checksum and its length; a record with its checksum and its length.
+HEADER_CHECKSUM = 8
+HEADER_LENGTH = 12
+HEADER_BODY = 16
+FIRST_RECORD = 8192
+RECORD_LENGTH = FIRST_RECORD + 4
+RECORD_BODY = FIRST_RECORD + 8
+GROUP_END = FIRST_RECORD + 33  # of the record that starts a group; its last 8 bytes are the durable mark
+
 
 @contextmanager
 def assert_bounded_memory() -> Iterator[None]:
@@ -116,39 +125,43 @@ def assert_read_or_refused(read: Callable[[bytes, Vault], None], data: bytes, ke
         read(data, keys)
 
 
+def checksum(data: bytes | bytearray) -> bytes:
+    return struct.pack("<I", google_crc32c.value(bytes(data)))
+
+
 def mutate(data: bytes, rng: random.Random) -> bytes:
     """Change, cut, move or repeat some bytes, or insert invalid lengths. Sometimes repair the affected checksum."""
     mutated = bytearray(data)
     used = len(data.rstrip(b"\0"))
     for _ in range(rng.randint(1, 3)):
-        at = rng.choice([rng.randrange(120), rng.randrange(used), min(used - 1, 8192 + rng.randrange(300))])
-        damage = rng.randrange(6)
+        at = rng.choice([rng.randrange(120), rng.randrange(used), min(used - 1, FIRST_RECORD + rng.randrange(300))])
+        damage = rng.choice(["flip a bit", "odd length", "truncate", "repeat", "overwrite", "largest number"])
         at = min(at, len(mutated) - 1)
         if at < 0:
             break
 
-        if damage == 0:
+        if damage == "flip a bit":
             mutated[at] ^= 1 << rng.randrange(8)
-        elif damage == 1:
+        elif damage == "odd length":
             mutated[at : at + 4] = rng.choice([b"\xff\xff\xff\xff", b"\0\0\0\0", b"\xff\xff\xff\x7f", rng.randbytes(4)])
-        elif damage == 2:
+        elif damage == "truncate":
             del mutated[at:]
-        elif damage == 3:
+        elif damage == "repeat":
             count = rng.randrange(200)
             mutated[at:at] = mutated[rng.randrange(used) :][:count]
-        elif damage == 4:
+        elif damage == "overwrite":
             mutated[at : at + rng.randrange(40)] = rng.randbytes(rng.randrange(40))
         else:
             mutated[at : at + 8] = b"\xff" * 8
 
     # Repair the checksum of the header, and that of a segment's first record.
-    length = struct.unpack_from("<I", mutated, 12)[0] if len(mutated) >= 16 else 0
-    if rng.random() < 0.7 and 16 <= length <= len(mutated):
-        mutated[8:12] = struct.pack("<I", google_crc32c.value(bytes(mutated[12:length])))
-    if rng.random() < 0.5 and len(mutated) > 8300:
-        (length,) = struct.unpack_from("<I", mutated, 8196)
-        if 8200 + length <= len(mutated):
-            mutated[8192:8196] = struct.pack("<I", google_crc32c.value(bytes(mutated[8196 : 8200 + length])))
+    length = struct.unpack_from("<I", mutated, HEADER_LENGTH)[0] if len(mutated) >= HEADER_BODY else 0
+    if rng.random() < 0.7 and HEADER_BODY <= length <= len(mutated):
+        mutated[HEADER_CHECKSUM:HEADER_LENGTH] = checksum(mutated[HEADER_LENGTH:length])
+    if rng.random() < 0.5 and len(mutated) > RECORD_BODY:
+        (length,) = struct.unpack_from("<I", mutated, RECORD_LENGTH)
+        if RECORD_BODY + length <= len(mutated):
+            mutated[FIRST_RECORD:RECORD_LENGTH] = checksum(mutated[RECORD_LENGTH : RECORD_BODY + length])
     return bytes(mutated)
 
 
@@ -173,24 +186,24 @@ def test_arbitrary_bytes_are_refused(magic: bytes, rest: bytes, mode: str) -> No
 
 
 def headers() -> Iterator[tuple[Callable[[bytes, Vault], None], bytes]]:
-    """Headers with valid checksums and malformed configurations, each with the function that reads it."""
+    """Headers with valid checksums and odd votes or configurations, each with the function that reads it."""
     odd: list[Any] = [None, 1, [], [1], [1, 2], [0, [[1]]], [0, [["a"] * 5]], {"a": 1}, [-1, []], b"x", [1 << 63, []]]
     for wire in odd:
         body = struct.pack("<HHIQQ", 1, 0, 0, 900, 4) + msgpack.packb(wire)
-        rest = struct.pack("<I", 16 + len(body)) + body
-        yield read_snapshot, b"kvsnap\r\n" + struct.pack("<I", google_crc32c.value(rest)) + rest
+        rest = struct.pack("<I", HEADER_BODY + len(body)) + body
+        yield read_snapshot, b"kvsnap\r\n" + checksum(rest) + rest
 
-        fixed = struct.pack("<HHIIQ8sQQQQQ", 1, 1, 0, 8192, 1, b"12345678", 0, 1, 0, 0, 1)
+        fixed = struct.pack("<HHIIQ8sQQQQQ", 1, 1, 0, FIRST_RECORD, 1, b"12345678", 0, 1, 0, 0, 1)
         for tail in ([None, wire], wire, [wire, [0, []]]):
             body = fixed + msgpack.packb(tail)
-            rest = struct.pack("<I", 16 + len(body)) + body
+            rest = struct.pack("<I", HEADER_BODY + len(body)) + body
             yield (
                 read_segment,
-                (b"kvjrnl\r\n" + struct.pack("<I", google_crc32c.value(rest)) + rest).ljust(16384, b"\0"),
+                (b"kvjrnl\r\n" + checksum(rest) + rest).ljust(16384, b"\0"),
             )
 
 
-def test_invalid_headers_with_valid_checksums_are_refused() -> None:
+def test_odd_headers_with_valid_checksums_are_read_or_refused() -> None:
     for read, data in headers():
         assert_read_or_refused(read, data, NO_KEYS)
 
@@ -199,20 +212,18 @@ def test_invalid_headers_with_valid_checksums_are_refused() -> None:
 @pytest.mark.parametrize("mark", [8193, 1 << 40, (1 << 64) - 1])
 def test_record_group_that_claims_later_data_is_durable_is_refused(mode: str, mark: int) -> None:
     data = segment(mode)
-    group = bytearray(data[8192 : 8192 + 33])
-    group[25:33] = struct.pack("<Q", mark)
-    group[:4] = struct.pack("<I", google_crc32c.value(bytes(group[4:])))
+    group = data[RECORD_LENGTH : GROUP_END - 8] + struct.pack("<Q", mark)
 
     with pytest.raises(CorruptData, match="another segment or offset"):
-        read_segment(data[:8192] + bytes(group) + data[8225:], KEYS[mode])
+        read_segment(data[:FIRST_RECORD] + checksum(group) + group + data[GROUP_END:], KEYS[mode])
 
 
 def test_lengths_of_4_gib_take_no_memory() -> None:
     largest_length = b"\xff\xff\xff\xff"
     for mode in KEYS:
         data = snapshot(mode)
-        (length,) = struct.unpack_from("<I", data, 12)
-        for at in (12, length, length + 4, length + 8):
+        (length,) = struct.unpack_from("<I", data, HEADER_LENGTH)
+        for at in (HEADER_LENGTH, length, length + 4, length + 8):
             assert_read_or_refused(read_snapshot, data[:at] + largest_length + data[at + 4 :], KEYS[mode])
 
             # A sparse file that really is as long as the field claims.
@@ -224,7 +235,7 @@ def test_lengths_of_4_gib_take_no_memory() -> None:
                 with pytest.raises((CorruptData, WrongKey)):
                     verify(OsDisk(), str(path), KEYS[mode])
 
-        for at in (12, 8192 + 4):
+        for at in (HEADER_LENGTH, RECORD_LENGTH):
             assert_read_or_refused(
                 read_segment, segment(mode)[:at] + largest_length + segment(mode)[at + 4 :], KEYS[mode]
             )
