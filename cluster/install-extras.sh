@@ -10,8 +10,7 @@
 # If npm is there, axe-core is put beside the browser tests, too: the version and checksum of
 # tests/browser/package-lock.json, for these tests alone.
 #
-# With --peers also the other systems that tests/bench/compare.py measures, and what their load generators are built from
-# (Go and its libraries, ZooKeeper's C library): about 1 GB.
+# With --peers also what the comparisons with etcd need: strace, and Go with gRPC for their load generator.
 #
 # With --discovery DIR nothing but what finds services in DNS, Prometheus' and Consul's ways: HAProxy, nginx, vmagent, dig;
 # py-consul in an environment in DIR, and Traefik beside it if there is a conda, mamba or micromamba that can fetch it.
@@ -184,9 +183,7 @@ command -v spin >/dev/null 2>&1 || missing+=(spin)
 command -v gcc >/dev/null 2>&1 || missing+=(gcc libc6-dev)
 
 if [ "${1:-}" = --peers ]; then
-    for package in zookeeper nats-server strace \
-        gcc libc6-dev libzookeeper-mt-dev golang-go golang-google-grpc-dev golang-github-nats-io-go-nats-dev \
-        golang-github-gomodule-redigo-dev; do
+    for package in strace golang-go golang-google-grpc-dev; do
         dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q "ok installed" || missing+=("$package")
     done
 fi
@@ -199,7 +196,7 @@ elif install "${missing[@]}"; then
         echo "    systemctl disable --now ssh"
     fi
     # Measurements start their own, on free ports; what Debian starts as a service only takes time from them.
-    for service in etcd:2379 redis-server:6379 nats-server:4222 prometheus:9090 nginx:80; do
+    for service in etcd:2379 redis-server:6379 prometheus:9090 nginx:80; do
         if (exec 3<>"/dev/tcp/127.0.0.1/${service#*:}") 2>/dev/null; then
             echo "Something listens on port ${service#*:}: perhaps the service that came with ${service%:*}. To stop it:"
             echo "    systemctl disable --now ${service%:*}"

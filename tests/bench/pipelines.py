@@ -15,9 +15,9 @@ from tests.bench.generators import redis_benchmark
 from tests.bench.jobs import kvstore, redis_with_replica
 from tests.bench.support import markdown
 from tests.bench.support.processes import Meter
-from tests.bench.support.workloads import VALUE_BYTES, WORKLOADS
+from tests.bench.support.workloads import VALUE_BYTES, Workload
 
-WORKLOAD: Final = WORKLOADS["put-64x16"]._replace(clients=4, pipeline=64)
+WORKLOAD: Final = Workload("put", clients=4, pipeline=64)
 COMMANDS: Final = {
     "SET": "SET string:__rand_int__ {value}",
     "SET ... EX": "SET expiring:__rand_int__ {value} EX 3600",

@@ -17,9 +17,7 @@ from tests.support.security.pki import Pki
 
 
 class EtcdCluster(Servers):
-    """A `RunningCluster`. The election timeout is 1 s."""
-
-    notes = "defaults; an fsync on a majority before each acknowledgment"
+    """The election timeout is 1 s."""
 
     def __init__(self, directory: Path, pki: Pki | None = None, hardware: Hardware | None = None) -> None:
         """With `pki`, all ports use TLS."""
@@ -61,14 +59,6 @@ class EtcdCluster(Servers):
 
     def leader(self) -> Node:
         return wait_for("an election of etcd", lambda: find_leader(self.addresses, self.context))
-
-    def restart(self, number: int) -> None:
-        self.start([number])
-        wait_for("etcd's start", lambda: self._has_leader(number))
-
-    def _has_leader(self, number: int) -> bool | None:
-        status = _status(self.addresses[number], self.context)
-        return True if status is not None and status.get("leader", "0") != "0" else None
 
 
 def find_leader(addresses: list[str], context: SSLContext | None = None) -> Node | None:

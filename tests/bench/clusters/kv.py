@@ -9,13 +9,11 @@ from kvcluster.supervisor import Cluster
 from kvstore import __version__
 from tests.bench.clusters import Node
 from tests.bench.support import nodes
-from tests.bench.support.processes import NotAvailable, wait_for
+from tests.bench.support.processes import wait_for
 
 
 class KvCluster:
-    """A `RunningCluster` with default settings, which also serves the Redis and etcd protocols."""
-
-    notes = "defaults; an fsync on a majority before each acknowledgment"
+    """Has default settings, and also serves the Redis and etcd protocols."""
 
     def __init__(self, directory: Path, **options: Any) -> None:
         """`options` are those of `bring_up`."""
@@ -35,12 +33,6 @@ class KvCluster:
     def addresses(self) -> list[str]:
         return [endpoint.partition("://")[2] for endpoint in self.cluster.endpoints]
 
-    def redis_address(self, node: Node) -> str:
-        """The node's `host:port` for the Redis protocol."""
-        address = self.cluster.topology.nodes[node.number].redis
-        assert address is not None
-        return address
-
     def etcd_address(self, node: Node) -> str:
         """The node's `host:port` for etcd's API."""
         address = self.cluster.topology.nodes[node.number].etcd
@@ -51,13 +43,6 @@ class KvCluster:
         name = wait_for("an election of kvstore", self.cluster.leader)
         number = self.cluster.topology.names.index(name)
         return Node(number, self.addresses[number])
-
-    def kill(self, number: int) -> None:
-        if not self.cluster.kill(self.cluster.topology.names[number]):
-            raise NotAvailable("the node had already exited")
-
-    def restart(self, number: int) -> None:
-        self.cluster.restart(self.cluster.topology.names[number])
 
     def stop(self) -> None:
         self.cluster.down()

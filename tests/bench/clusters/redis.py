@@ -6,15 +6,10 @@ import subprocess
 from pathlib import Path
 
 from kvcluster.topology import HOST, free_ports
-from tests.bench.clusters import Node
 from tests.bench.support.processes import NotAvailable, Servers, find_program, wait_for
 
 
 class RedisServer(Servers):
-    """A `RunningCluster` of one node."""
-
-    notes = "one server, no replica; appendfsync always"
-
     def __init__(self, directory: Path) -> None:
         program = find_program("redis-server")
         if program is None:
@@ -30,13 +25,6 @@ class RedisServer(Servers):
         command = [program, "--bind", HOST, "--port", str(port), "--dir", str(home), "--save", ""]
         super().__init__([[*command, "--appendonly", "yes", "--appendfsync", "always"]], home / "log")
         self.start_and_wait(lambda: wait_for("Redis's start", self._is_up))
-
-    def leader(self) -> Node:
-        return Node(0, self.addresses[0])
-
-    def restart(self, number: int) -> None:
-        self.start([number])
-        wait_for("Redis's start", self._is_up)
 
     def _is_up(self) -> bool | None:
         try:

@@ -1,1 +1,1 @@
-"""Load generators: wrk, redis-benchmark, and small programs of our own for the other protocols (see native.py)."""
+"""Load generators: wrk, redis-benchmark, and a program of our own for etcd's gRPC API (see native.py)."""

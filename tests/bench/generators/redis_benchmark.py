@@ -10,19 +10,11 @@ from tests.bench.support.processes import NotAvailable, find_program
 from tests.bench.support.workloads import KEYS, VALUE_BYTES, Result, Workload
 
 _PROGRAM: Final = "redis-benchmark"
-_TRIAL_OPERATIONS: Final = 2_000
-_OPERATIONS_MIN: Final = 200
 
 
 def key(number: int) -> bytes:
     """The key that redis-benchmark uses for a number."""
     return b"key:%012d" % number
-
-
-def estimate_operations(workload: Workload, address: str, seconds: float) -> int:
-    """The number of operations that take about `seconds`, from a trial run. redis-benchmark has no time limit."""
-    trial = run(workload, address, _TRIAL_OPERATIONS * workload.pipeline if workload.clients > 1 else _OPERATIONS_MIN)
-    return max(_OPERATIONS_MIN, int(trial.operations / trial.seconds * seconds))
 
 
 def run(workload: Workload, address: str, operations: int, words: Sequence[str] = ()) -> Result:
@@ -49,11 +41,3 @@ def run(workload: Workload, address: str, operations: int, words: Sequence[str] 
         return Result(operations, operations / float(row["rps"]), operations, *latencies_ms)
     except (KeyError, ValueError, ZeroDivisionError) as error:
         raise ValueError(f"not the output of redis-benchmark --csv: {process.stdout!r}") from error
-
-
-def version() -> str:
-    """The program's name, and its version if it is installed."""
-    program = find_program(_PROGRAM)
-    if program is None:
-        return _PROGRAM
-    return subprocess.run([program, "--version"], capture_output=True, text=True, check=False).stdout.strip()

@@ -115,12 +115,3 @@ def _latency_ms(label: str, output: str) -> float:
     if match is None:
         raise ValueError("wrk printed no latencies")
     return float(match[1]) * _UNITS_MS[match[2]]
-
-
-def version() -> str:
-    """The program's name, and its version if it is installed."""
-    program = find_program("wrk")
-    if program is None:
-        return "wrk"
-    output = subprocess.run([program, "--version"], capture_output=True, text=True, check=False).stdout
-    return " ".join(output.split()[:2])

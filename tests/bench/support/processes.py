@@ -16,7 +16,6 @@ T = TypeVar("T")
 
 CORES = os.cpu_count() or 1
 
-_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _STOP_S_MAX = 10.0
 _READY_S_MAX = 60.0
 _POLL_S = 0.02
@@ -26,27 +25,11 @@ class NotAvailable(Exception):
     """A measurement cannot be made on this machine. The message says why."""
 
 
-class MachineCpu(NamedTuple):
-    """CPU seconds of all cores since boot: used by this machine, and stolen by its hypervisor."""
-
-    busy_s: float
-    stolen_s: float
-
-
 class Usage(NamedTuple):
-    """The CPU time used during `seconds`.
-
-    `others_share` (unrelated processes) and `stolen_share` are fractions of one core. `busy_share` is a fraction of all
-    cores.
-    """
+    """The CPU time that the servers have used during `seconds`."""
 
     seconds: float
     servers_s: float
-    servers_each_s: list[float]
-    generator_s: float
-    others_share: float
-    stolen_share: float
-    busy_share: float
 
 
 def find_program(name: str) -> str | None:
@@ -84,25 +67,13 @@ def _status_mib(pid: int, field: str) -> float:
     return int(next(line for line in lines if line.startswith(field)).split()[1]) / 1024
 
 
-def _machine_cpu() -> MachineCpu:
-    totals = Path("/proc/stat").read_text().split("\n", 1)[0]
-    user, nice, system, _idle, _iowait, irq, softirq, steal = map(int, totals.split()[1:9])
-    return MachineCpu((user + nice + system + irq + softirq) / _TICKS_PER_S, steal / _TICKS_PER_S)
-
-
 class Meter:
-    """Measures the CPU time of servers, of the load generator and of all other processes, from its creation on.
-
-    A server includes its child processes. The load generator must run as a child of this process, and must have
-    exited before `read` is called.
-    """
+    """Measures the CPU time of servers and their child processes, from its creation on."""
 
     def __init__(self, server_pids: Sequence[int]) -> None:
         self._server_pids = list(server_pids)
         self._started = time.monotonic()
         self._servers_s = [_family_cpu_s(pid) for pid in self._server_pids]
-        self._machine = _machine_cpu()
-        self._times = os.times()
 
     def read(self) -> Usage:
         """The usage so far."""
@@ -111,22 +82,7 @@ class Meter:
             sum(used_s - before.get(pid, 0.0) for pid, used_s in _family_cpu_s(server).items())
             for server, before in zip(self._server_pids, self._servers_s, strict=True)
         ]
-        machine = _machine_cpu()
-        now = os.times()
-        before = self._times
-
-        busy_s = machine.busy_s - self._machine.busy_s
-        own_s = now.user + now.system - before.user - before.system
-        children_s = now.children_user + now.children_system - before.children_user - before.children_system
-        return Usage(
-            seconds=seconds,
-            servers_s=sum(each_s),
-            servers_each_s=each_s,
-            generator_s=children_s,
-            others_share=max(0.0, busy_s - sum(each_s) - own_s - children_s) / seconds,
-            stolen_share=(machine.stolen_s - self._machine.stolen_s) / seconds,
-            busy_share=busy_s / seconds / CORES,
-        )
+        return Usage(seconds, sum(each_s))
 
 
 def wait_for(description: str, poll: Callable[[], T | None], seconds: float = _READY_S_MAX) -> T:

@@ -2,20 +2,18 @@
 
 from typing import Final, Literal, NamedTuple
 
-Operation = Literal["put", "get", "stale", "list", "lock", "watch", "publish", "consume"]
+Operation = Literal["put", "get", "stale", "list", "lock", "watch"]
 
 KEYS: Final = 10_000
 VALUE_BYTES: Final = 100
 VALUE: Final = b"x" * VALUE_BYTES
-EVENTS: Final = 20_000
-"""The number of events that one run of `consume` reads."""
 
 
 class Workload(NamedTuple):
     """`clients` concurrent clients, each with `pipeline` operations in flight.
 
-    `put`, `get` and `stale` use one of KEYS keys; `stale` is a read that a node serves from its own state. `publish`
-    and `consume` use one stream, and all consumers are in one group. Only etcd.go has `list`, `lock` and `watch`.
+    `put`, `get` and `stale` use one of KEYS keys; `stale` is a read that a node serves from its own state.
+    Only etcd.go has `list`, `lock` and `watch`.
     """
 
     operation: Operation
@@ -26,21 +24,9 @@ class Workload(NamedTuple):
 WORKLOADS: Final = {
     "put-1": Workload("put", clients=1),
     "put-64": Workload("put", clients=64),
-    "put-256": Workload("put", clients=256),
     "get-1": Workload("get", clients=1),
     "get-64": Workload("get", clients=64),
-    "stale-64": Workload("stale", clients=64),
-    "put-64x16": Workload("put", clients=64, pipeline=16),
-    "publish-64": Workload("publish", clients=64),
-    "consume-4": Workload("consume", clients=4),
 }
-EVENT_WORKLOADS: Final = frozenset(name for name, each in WORKLOADS.items() if each.operation in ("publish", "consume"))
-KEY_WORKLOADS: Final = frozenset(WORKLOADS) - EVENT_WORKLOADS
-UNPIPELINED_WORKLOADS: Final = frozenset(name for name in KEY_WORKLOADS if WORKLOADS[name].pipeline == 1)
-
-# `tests.bench.compare` accepts these two names like those of workloads.
-IDLE: Final = "rest"
-FAILOVER: Final = "failover"
 
 
 class Result(NamedTuple):
