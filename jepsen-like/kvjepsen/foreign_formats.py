@@ -45,7 +45,10 @@ def parse_jepsen(lines: NumberedLines) -> Iterator[Line]:
     first = next(texts, None)
     if first is None:
         return
-    read_events = _edn_events if _EDN_START.match(first[1]) else _text_events
+    _, first_text = first
+    if "\r" in first_text.strip():  # all further operations would be taken for the error of the first
+        raise ValueError("its lines end in a carriage return alone: convert them to line feeds")
+    read_events = _edn_events if _EDN_START.match(first_text) else _text_events
 
     has_keys = None
     for event in read_events(chain([first], texts)):

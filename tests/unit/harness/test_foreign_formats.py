@@ -167,6 +167,7 @@ def test_porcupine_log_is_parsed(tmp_path):
         ("jepsen", b"INFO jepsen.util - 0 :maybe :read nil\n", "cannot use :type :maybe"),
         ("jepsen", b"INFO jepsen.util - 0 :ok :read 1\n", "no operation"),
         ("jepsen", b"0 :invoke :cas [1\n", "] is missing"),
+        ("jepsen", b"0 :invoke :read nil\r0 :ok :read 1\r", "carriage return"),
         ("jepsen", b"0 :invoke :cas [1}\n", "unexpected }"),
         ("jepsen", b"0 :invoke :write ; 1\n", "a value is missing"),
         ("jepsen", b'0 :invoke :write "a\n', "does not end"),
