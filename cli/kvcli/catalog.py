@@ -89,3 +89,22 @@ CHANGES: Final = frozenset({
     "snapshot restore",
     "user add", "user admit", "user delete", "user grant", "user passwd", "user revoke",
 })  # fmt: skip
+
+# Commands and whole groups that write nothing to the user's store, so that Ctrl-C leaves no outcome unknown.
+WRITE_NOTHING: Final = frozenset({
+    "cert", "chaos", "completion", "demo", "doctor", "du", "export", "get", "help", "jobs", "keyring", "logs", "odds",
+    "receipt", "serve", "snapshot", "status", "token", "top", "watch",
+    "auth status",
+    "cluster down", "cluster env", "cluster heal", "cluster init", "cluster kill", "cluster partition", "cluster pause",
+    "cluster restart", "cluster resume", "cluster status", "cluster up",
+    "config diff", "config export", "config history", "config show",
+    "deploy history", "deploy kubernetes history", "deploy manifest", "deploy status",
+    "events dead", "events list", "events show", "events webhook list",
+    "lease list", "lease show",
+    "member list",
+    "role list", "role show",
+    "schedule list",
+    "service list", "service resolve", "service show",
+    "settings list",
+    "user list",
+})  # fmt: skip

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from enum import IntEnum
 from typing import Final
 
+from kvcli.catalog import WRITE_NOTHING
 from kvstore.errors import (
     BadRequest,
     CannotConnect,
@@ -61,6 +62,7 @@ _UNKNOWN = "The write may have taken effect, or may still"
 _NOT_APPLIED = "Nothing was applied."
 _LOGIN = "Log in with --user NAME and KV_PASSWORD or the prompt, or with a token in KV_TOKEN."
 _WRITE: Final = "kv_write"
+_LASTING: Final = "kv_lasting"
 # What shows whether a command took effect, by its path or else by its group.
 _CHECKS: Final = {
     "auth": "kv auth status",
@@ -86,6 +88,13 @@ def explain(error: KvError | LocalError) -> str:
     return " ".join([_explain(error), *notes(error)])
 
 
+def explain_interrupt(interrupt: BaseException, path: str) -> str:
+    """The message for Ctrl-C in the command `path`, which is empty if no command has begun."""
+    may_write = path and WRITE_NOTHING.isdisjoint({path, path.partition(" ")[0]})
+    warning = ["A write in progress may have taken effect, or may still."] if may_write else []
+    return " ".join(["interrupted.", *warning, *notes(interrupt)])
+
+
 def has_unknown_outcome(error: KvError | LocalError) -> bool:
     """Whether the write that failed with `error` may have taken effect."""
     return isinstance(error, ConnectionLost) or (isinstance(error, KvError) and error.outcome == "unknown")
@@ -106,6 +115,11 @@ def advising_on_unknown_outcome(path: str) -> Iterator[None]:
 def of_write(error: CannotConnect) -> None:
     """Mark the failed request as a write."""
     setattr(error, _WRITE, True)
+
+
+def mark_lasting(error: BaseException) -> None:
+    """Mark an error whose cause is known and does not pass by itself, so that its message suggests no retry."""
+    setattr(error, _LASTING, True)
 
 
 def notes(error: BaseException) -> list[str]:
@@ -143,8 +157,8 @@ def _outcome(error: KvError) -> str:
         return _unknown(error)
     if isinstance(error, Divergence):
         return "No value is returned; 'kv doctor' shows the alarm."
-    if isinstance(error, (NoQuorum, MembersUnreachable)):
-        # Waiting does not help here; kvcli.help.cluster_diagnosis names the nodes to start.
+    if isinstance(error, (NoQuorum, MembersUnreachable)) or hasattr(error, _LASTING):
+        # Waiting does not help here; kvcli.help.cluster_diagnosis says what does.
         return "" if error.outcome is None else _NOT_APPLIED
 
     retry_advice = "Try again" + (f" in {error.retry_after_s:g} s." if error.retry_after_s else " in a moment.")

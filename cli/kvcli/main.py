@@ -15,9 +15,9 @@ from kvcli import output
 from kvcli.catalog import COMMANDS
 from kvcli.connection.client_pool import current_pool
 from kvcli.display.standard_streams import open_closed
-from kvcli.exit_codes import Exit, exit_code, explain, notes
+from kvcli.exit_codes import Exit, exit_code, explain, explain_interrupt
 from kvcli.help.examples import EXAMPLES
-from kvcli.help.pages import COMMON_OPTIONS_HINT, CONTEXT, Group, write_examples
+from kvcli.help.pages import COMMON_OPTIONS_HINT, CONTEXT, RUNNING_COMMAND, Group, write_examples
 from kvcli.help.usage_errors import reworded, show_usage
 from kvcli.options import global_options, output_mode, settings
 from kvcli.process import stop_signals
@@ -132,8 +132,7 @@ def _run(arguments: Sequence[str], context: Mapping[str, Any]) -> int:
         output.write_stderr(f"Error: {failed.format_message()}")
         return failed.exit_code
     except (click.Abort, KeyboardInterrupt) as interrupt:
-        text = "interrupted. A write in progress may have taken effect, or may still."
-        output.message(" ".join([text, *notes(interrupt)]))
+        output.message(explain_interrupt(interrupt, root.meta.get(RUNNING_COMMAND, "") if root else ""))
         _show_advice(interrupt, root)
         return Exit.INTERRUPTED
     except (KvError, LocalError) as error:
@@ -171,9 +170,9 @@ def _dispatch(context: click.Context) -> Any:
             return cli.invoke(context)
         except CannotConnect as error:
             # The options are only available inside the context.
-            from kvcli.help.connection_help import advise
+            from kvcli.help.connection_help import advise_on_connecting
 
-            advise(error, settings().endpoints)
+            advise_on_connecting(error, settings().endpoints)
             raise
         except ModuleNotFoundError as error:
             if (error.name or "").partition(".")[0] != "kvfleet":

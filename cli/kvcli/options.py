@@ -95,18 +95,19 @@ def given_endpoints() -> tuple[str, ...]:
 
 def run_with_client(action: Callable[["AsyncClient"], Coroutine[Any, Any, T]], *, anonymous: bool = False) -> T:
     """Run `action` with a client in a new event loop. `anonymous` sends no credentials. Availability errors get a
-    diagnosis of which nodes are down (kvcli.help.cluster_diagnosis).
+    diagnosis of which nodes are missing (kvcli.help.cluster_diagnosis).
     """
     import asyncio
 
     options = settings()
     credentials = Credentials() if anonymous else options.credentials
+    level = click.get_current_context().params.get("level")
 
     async def run_and_diagnose(client: "AsyncClient") -> T:
         try:
             return await action(client)
         except (KvError, LocalError) as error:
-            await diagnose(error, options, credentials)
+            await diagnose(error, options, credentials, level)
             raise
 
     async def run_with_own_client() -> T:

@@ -33,13 +33,14 @@ Every SECONDS also takes units: `500ms`, `90s`, `5m`, `1h30m`, `7d`. A prefix is
 `kv export` and `kv import`, whose argument is a file, take only the first form.
 
 Data goes to standard output and messages to standard error. Colour and animation are used only on a terminal, and
-not with `NO_COLOR`. An error says what happened, whether it took effect, what to do, and which nodes are down:
+not with `NO_COLOR`. An error says what happened, whether it took effect, which nodes are missing, and what to do:
 
 ```text
 $ kv put greeting hello
 kv: 2 of 3 voters cannot be reached (n2, n3); 2 are needed. Nothing was applied.
-    no leader: 2 of 3 nodes are down: n2, n3 (as n1 sees it)
-    start 1 of them again: 2 of 3 voters must be running. Until then only --level one works
+    no leader; n1 reaches 1 of 3 voters, and a majority is 2
+    start n2, n3: kv cluster up n2 n3 --dir /srv/demo
+    until then, --level one works
 ```
 """
 

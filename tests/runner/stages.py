@@ -158,6 +158,7 @@ _HOSTS: Final = {
 _SLOWEST_SERVICES: Final = ("tests/e2e/fleet/test_scaling.py", "tests/e2e/fleet/test_tutorial.py")
 _LIBRARIES: Final = "tests/e2e/store/test_long_lived_clients.py"
 _UPGRADES: Final = "tests/e2e/operations/test_rolling_upgrade.py"
+_ADVICE: Final = "tests/e2e/cli/test_advice_table.py"
 _OWN_LONG_STAGE: Final = ("store", "redis", "etcd", "fleet", "operations", "manual")
 
 
@@ -192,7 +193,7 @@ def _wide_stages() -> list[Stage]:
 
 
 def _long_stages(commit: str) -> list[Stage]:
-    other_e2e = _without(*(f"tests/e2e/{folder}" for folder in (*_OWN_LONG_STAGE, "harness")))
+    other_e2e = _without(*(f"tests/e2e/{folder}" for folder in (*_OWN_LONG_STAGE, "harness")), _ADVICE)
     other_sim = _without(_SIMULATOR, _ADMINISTRATION, _DEAD_LINKS, *_SIMULATED_CLIENTS)
     without_slowest = _without(*_HOSTS.values(), *_SLOWEST_SERVICES, _LIBRARIES, _UPGRADES)
     return [
@@ -208,6 +209,7 @@ def _long_stages(commit: str) -> list[Stage]:
         _long_tests("dead-links", _DEAD_LINKS, processes=2),
         _long_tests("integration", "tests/integration", "jepsen-like/regressions", "tests/e2e", *other_e2e),
         *(_long_tests(folder, f"tests/e2e/{folder}", *without_slowest) for folder in _OWN_LONG_STAGE),
+        _long_tests("advice", _ADVICE, processes=4, marks=""),  # the whole table; its cells mostly wait
         _long_tests("libraries", _LIBRARIES, processes=2),
         _long_tests("upgrades", _UPGRADES),
         _long_tests("services", *_SLOWEST_SERVICES),

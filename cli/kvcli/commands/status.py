@@ -25,6 +25,10 @@ if TYPE_CHECKING:
 
 _ROUND_TRIP_MS_SHOWN = 20
 _COLUMNS: Final = ["NAME", "ROLE", "VOTER", "UP", "ENDPOINT", "MATCH", "APPLIED", "PENDING"]
+# The field of a member for each column, and for PRIORITY.
+_FIELDS: Final = (
+    "name", "role", "voter", "reachable", "http", "match_index", "applied_index", "intents_pending", "priority"
+)  # fmt: skip
 
 
 @command(short_help="Show the members of the cluster.")
@@ -111,7 +115,7 @@ async def _picture(client: "AsyncClient") -> "Text":
         document = await _fetch_status(client, settings())
     except (KvError, LocalError) as error:
         lines = advice(settings().endpoints) if isinstance(error, CannotConnect) else []
-        return Text("\n".join([explain(error), *lines]), style="red")
+        return Text("\n".join([explain(error), *map(str, lines)]), style="red")
     return Text("\n".join([_head(document), *output.aligned(_columns(document), _rows(document)), *_notes(document)]))
 
 
@@ -158,10 +162,9 @@ def _notes(document: dict[str, Any]) -> list[str]:
 
 
 def _row(member: dict[str, Any]) -> list[str]:
-    names = ("name", "role", "voter", "reachable", "http", "match_index", "applied_index")
-    # An unreachable member's count is unknown.
-    pending = member.get("intents_pending") if member.get("reachable") else None
-    return [*(_cell(member.get(name)) for name in names), _cell(pending), _cell(member.get("priority"))]
+    if not member.get("reachable"):
+        member = member | {"role": None, "intents_pending": None}  # the document has only defaults for these
+    return [_cell(member.get(field)) for field in _FIELDS]
 
 
 def _cell(value: Any) -> str:

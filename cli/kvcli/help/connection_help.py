@@ -1,38 +1,37 @@
-"""Advice for connection errors. It depends on whether the endpoints belong to a local cluster (`kv cluster`), whether
-any were given, and on KV_CLUSTER_DIR.
+"""Advice for connection errors, and the commands that repair a local cluster (`kv cluster`).
 
-It only inspects files and processes, and never replaces the error.
+The advice depends on whether the endpoints belong to a local cluster, whether any were given, and on KV_CLUSTER_DIR. It
+changes nothing, and never replaces the error.
 """
 
 import os
-import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
-from kvcli.help.cluster_diagnosis import attach_diagnosis
 from kvcli.options import DEFAULT_ENDPOINT, parse_endpoint_list
+from kvcluster import folders
+from kvcluster.advice import Advice, advice_of, advise, cluster_command, connect_command
 from kvstore.errors import CannotConnect, DeadlineExceeded, LocalError, Unauthenticated
 
 if TYPE_CHECKING:
     from kvcluster.supervisor import Cluster
 
-CLUSTER_DIR: Final = "KV_CLUSTER_DIR"
-# The default directory of `kv cluster`.
-CLUSTER_DIR_DEFAULT: Final = "kv-cluster"
-
 # The prefix of the client's message when the TLS handshake fails.
 NO_TLS: Final = "no TLS: "
 
-_DEMO: Final = "./demo"
+_DEMO: Final = Path("demo")  # as in the README
 _LOOPBACK: Final = ("127.0.0.1", "localhost")
+# What a damaged or unreadable cluster directory raises.
+_UNREADABLE: Final = (LocalError, OSError, ValueError, TypeError)
 
 
-def advise(error: BaseException, endpoints: Sequence[str]) -> None:
+def advise_on_connecting(error: BaseException, endpoints: Sequence[str]) -> None:
     """Attach advice to `error` if no node listens at `endpoints`."""
     if isinstance(error, CannotConnect) and NO_TLS not in str(error):
-        attach_diagnosis(error, advice(endpoints))
+        for line in local_remedies(endpoints) or advice(endpoints):
+            advise(error, line.text, *line.commands)
 
 
 def remedy_for(error: BaseException, endpoint: str) -> str:
@@ -40,79 +39,112 @@ def remedy_for(error: BaseException, endpoint: str) -> str:
     if isinstance(error, Unauthenticated):
         return "log in as any user: --user NAME (KV_USER, KV_PASSWORD), or a token in KV_TOKEN"
     if isinstance(error, (CannotConnect, DeadlineExceeded)) and NO_TLS not in str(error):
-        return advice((endpoint,))[0]
+        return str(advice((endpoint,))[0])
     return ""
 
 
-def advice(endpoints: Sequence[str]) -> list[str]:
-    """Advice for the case that none of `endpoints` responds."""
+def local_remedies(endpoints: Sequence[str], *, has_responded: bool = False, reconnect: bool = False) -> list[Advice]:
+    """What brings back all members, if `endpoints` belong to a local cluster. It probes the running nodes.
+
+    `has_responded`: a node has responded at one of them. `reconnect`: one of them is that of a removed member.
+    """
+    from kvcluster.roster import Roster
+
+    try:
+        cluster = _cluster_at(endpoints)
+        if cluster is None:
+            return []
+        if _is_stopped(cluster):
+            # If a node has responded, the port is in use by another cluster.
+            return [] if has_responded else _local_cluster_advice(endpoints)
+        roster = Roster.of(cluster)
+    except _UNREADABLE:
+        return []
+
+    remedies = advice_of(roster.advise_repair(LocalError()))
+    addresses_member = any(name in roster.members for name in _addressed(cluster, endpoints))
+    if reconnect or not addresses_member:
+        connect = connect_command(cluster.topology.directory)
+        remedies.append(Advice("the members have changed; use their endpoints", (connect,)))
+    return remedies
+
+
+def advice(endpoints: Sequence[str]) -> list[Advice]:
+    """Advice for the case that none of `endpoints` responds. It only inspects files and processes."""
     try:
         return (
             _local_cluster_advice(endpoints)
             or _cluster_directory_advice(endpoints)
             or _other_endpoints_advice(endpoints)
         )
-    except (LocalError, OSError, ValueError, TypeError):  # a directory that cannot be read
+    except _UNREADABLE:
         return _other_endpoints_advice(endpoints)
 
 
-def _local_cluster_advice(endpoints: Sequence[str]) -> list[str]:
-    """Advice if all endpoints belong to one local cluster."""
-    owners = {endpoint: _cluster_of(endpoint) for endpoint in endpoints}
-    clusters = {cluster.topology.directory: cluster for cluster in owners.values() if cluster is not None}
-    if None in owners.values() or len(clusters) != 1:
+def _local_cluster_advice(endpoints: Sequence[str]) -> list[Advice]:
+    """Advice if the endpoints belong to a local cluster."""
+    cluster = _cluster_at(endpoints)
+    if cluster is None:
         return []
 
-    (cluster,) = clusters.values()
     directory = cluster.topology.directory
-    dir_flag = _dir(cluster.topology.directory)
-    states = {node.name: cluster.state(node.name) for node in cluster.topology.nodes}
-    if set(states.values()) == {"dead"}:
-        return [f"The cluster in {directory} is not running: kv cluster up {dir_flag}"]
+    if _is_stopped(cluster):
+        return [Advice(f"The cluster in {directory} is not running", (cluster_command(directory, "up"),))]
 
-    ports = {urlsplit(endpoint).port for endpoint in endpoints}
-    addressed = [node.name for node in cluster.topology.nodes if node.http_port in ports]
     lines = []
     for state, description, remedy in (("dead", "not running", "up"), ("paused", "paused", "resume")):
-        if names := [name for name in addressed if states[name] == state]:
-            subcommand = remedy if remedy == "up" else f"{remedy} {' '.join(names)}"
+        if names := [name for name in _addressed(cluster, endpoints) if cluster.state(name) == state]:
             verb = "is" if len(names) == 1 else "are"
             problem = f"{', '.join(names)} of the cluster in {directory} {verb} {description}"
-            lines.append(f"{problem}: kv cluster {subcommand} {dir_flag}")
-    return lines or [f"The cluster in {directory} is running; is it still starting? kv cluster status {dir_flag}"]
+            lines.append(Advice(problem, (cluster_command(directory, remedy, *names),)))
+    status = cluster_command(directory, "status")
+    return lines or [Advice(f"The cluster in {directory} is running; is it still starting? {status}")]
 
 
-def _cluster_directory_advice(endpoints: Sequence[str]) -> list[str]:
-    """Advice if the endpoints belong to no local cluster, but KV_CLUSTER_DIR or the default directory holds one."""
-    configured_dir = os.environ.get(CLUSTER_DIR)
-    by_default = _by_default(endpoints)
-    if not (by_default or (configured_dir and _from_environment(endpoints))):
+def _cluster_directory_advice(endpoints: Sequence[str]) -> list[Advice]:
+    """Advice if the endpoints belong to no local cluster, but KV_CLUSTER_DIR or a default directory holds one."""
+    is_configured = bool(os.environ.get(folders.DIRECTORY_VARIABLE))
+    directory = folders.local_folder()
+    is_meant = _by_default(endpoints) or (is_configured and _from_environment(endpoints))
+    if not is_meant or folders.kind_of(directory) == "hosts":
         return []
 
-    directory = Path(configured_dir or CLUSTER_DIR_DEFAULT)
     cluster = _cluster_in(directory)
-    dir_flag = _dir(directory)
-    connect_command = f'eval "$(kv cluster env {dir_flag})"'
+    up, connect = cluster_command(directory, "up"), connect_command(directory)
     if cluster is None:
-        return (
-            [f"There is no cluster in {directory}: kv cluster up {dir_flag}; then: {connect_command}"]
-            if configured_dir
-            else []
-        )
-    if all(cluster.state(name) == "dead" for name in cluster.topology.names):
-        return [f"The cluster in {directory} is not running: kv cluster up {dir_flag}; then: {connect_command}"]
-    return [f"The cluster in {directory} is running, and has other endpoints: {connect_command}"]
+        return [Advice(f"There is no cluster in {directory}", (up, connect))] if is_configured else []
+    if _is_stopped(cluster):
+        return [Advice(f"The cluster in {directory} is not running", (up, connect))]
+    return [Advice(f"The cluster in {directory} is running, and has other endpoints", (connect,))]
 
 
-def _other_endpoints_advice(endpoints: Sequence[str]) -> list[str]:
+def _other_endpoints_advice(endpoints: Sequence[str]) -> list[Advice]:
     if _by_default(endpoints):
-        up = f"kv cluster up --nodes 3 --dir {_DEMO}"
-        env = f'eval "$(kv cluster env --dir {_DEMO})"'
         return [
-            f"{up} starts a cluster; then: {env}",
-            "For a single node, run 'kv serve'. For remote nodes, set --endpoints or KV_ENDPOINTS.",
+            Advice("To start a cluster", (cluster_command(_DEMO, "up"), connect_command(_DEMO))),
+            Advice("For a single node, run 'kv serve'. For remote nodes, set --endpoints or KV_ENDPOINTS."),
         ]
-    return ["Is a node running there? Start one with 'kv serve', or name others with --endpoints or KV_ENDPOINTS."]
+    text = "Is a node running there? Start one with 'kv serve', or name others with --endpoints or KV_ENDPOINTS."
+    return [Advice(text)]
+
+
+def _is_stopped(cluster: "Cluster") -> bool:
+    return all(cluster.state(name) == "dead" for name in cluster.topology.names)
+
+
+def _addressed(cluster: "Cluster", endpoints: Sequence[str]) -> list[str]:
+    """The nodes of `cluster` at `endpoints`."""
+    ports = {urlsplit(endpoint).port for endpoint in endpoints}
+    return [node.name for node in cluster.topology.nodes if node.http_port in ports]
+
+
+def _cluster_at(endpoints: Sequence[str]) -> "Cluster | None":
+    """The one local cluster that `endpoints` belong to. Some may be those of nodes that it no longer has."""
+    if any(urlsplit(endpoint).hostname not in _LOOPBACK for endpoint in endpoints):
+        return None
+    owners = (_cluster_of(endpoint) for endpoint in endpoints)
+    clusters = {cluster.topology.directory: cluster for cluster in owners if cluster is not None}
+    return next(iter(clusters.values())) if len(clusters) == 1 else None
 
 
 def _by_default(endpoints: Sequence[str]) -> bool:
@@ -125,17 +157,17 @@ def _from_environment(endpoints: Sequence[str]) -> bool:
 
 
 def _cluster_of(endpoint: str) -> "Cluster | None":
-    """The cluster of this machine with a node at `endpoint`."""
+    """The local cluster with a node at the port of `endpoint`."""
     from kvcluster.reservations import reserving_cluster_file
 
     url = urlsplit(endpoint)
-    if url.hostname not in _LOOPBACK or url.port is None:
+    if url.port is None:
         return None
 
     directories = []
     if (file := reserving_cluster_file(url.port)) is not None:
         directories.append(file.parent)
-    if configured_dir := os.environ.get(CLUSTER_DIR):
+    if configured_dir := os.environ.get(folders.DIRECTORY_VARIABLE):
         directories.append(Path(configured_dir))
 
     for directory in directories:
@@ -153,7 +185,3 @@ def _cluster_in(directory: Path) -> "Cluster | None":
         return Cluster.open(directory)
     except BadClusterDirectory:
         return None
-
-
-def _dir(directory: Path) -> str:
-    return f"--dir {shlex.quote(str(directory))}"

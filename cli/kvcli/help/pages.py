@@ -22,6 +22,8 @@ COLUMNS: Final = 80
 LINES_MAX: Final = 50
 CONTEXT: Final[dict[str, Any]] = {"max_content_width": COLUMNS}
 COMMON_OPTIONS_HINT: Final = "Options of every command, such as --endpoints, -o, --timeout: kv help options"
+# The key in `Context.meta` for the path of the command that runs, such as "lease grant".
+RUNNING_COMMAND: Final = "kvcli.command"
 
 _WIDTH_MIN: Final = 30
 _MARGIN: Final = 2  # the columns that help leaves free at the right
@@ -80,6 +82,7 @@ class Command(click.Command):
 
     def invoke(self, ctx: click.Context) -> Any:
         path = _path_without_program(ctx)
+        ctx.meta[RUNNING_COMMAND] = path
         if path not in CHANGES:
             return super().invoke(ctx)
 

@@ -22,8 +22,8 @@ def test_refusal_names_the_down_nodes(
 
     assert run(["put", "k", "v", "--timeout", "3"]) in (Exit.REFUSED, Exit.UNKNOWN)
     stderr = capfd.readouterr().err
-    assert "no leader: 2 of 3 nodes are down: n2, n3 (as n1 sees it)" in stderr
-    assert "start 1 of them again: 2 of 3 voters must be running" in stderr
+    assert "n1 reaches 1 of 3 voters, and a majority is 2" in stderr
+    assert "kv cluster up n2 n3 --dir" in stderr
 
     assert run(["doctor"]) == Exit.REFUSED
     output = capfd.readouterr().out

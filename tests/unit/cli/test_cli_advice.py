@@ -7,6 +7,8 @@ import click
 import pytest
 
 from kvcli import main
+from kvcli.catalog import CHANGES, WRITE_NOTHING
+from kvcli.reference import walk
 from kvcluster.advice import advise, cluster_command, connect_command
 from kvstore.errors import LocalError
 
@@ -45,3 +47,28 @@ def test_advice_without_commands_prints_no_document(monkeypatch, capsys):
     main.run(["status", "-o", "json"])
 
     assert capsys.readouterr().err == "kv: refused\n    n2 is down\n"
+
+
+@pytest.mark.parametrize(
+    ("line", "may_write"),
+    [("chaos run", False), ("chaos odds", False), ("cluster up", False), ("get k", False), ("member list", False),
+     ("put k v", True), ("member remove n1", True), ("lock k -- true", True), ("bench put", True)],
+)  # fmt: skip
+def test_interrupt_warns_of_a_write_only_in_commands_that_write(line, may_write, monkeypatch, capsys):
+    def interrupt(*_, **__):
+        raise KeyboardInterrupt
+
+    command = next(command for path, command, _ in reversed(list(walk())) if f"{line} ".startswith(f"{path} "))
+    monkeypatch.setattr(command, "callback", interrupt)
+
+    assert main.run(line.split()) == 130
+
+    warning = " A write in progress may have taken effect, or may still." if may_write else ""
+    assert capsys.readouterr().err == f"kv: interrupted.{warning}\n"
+
+
+def test_commands_that_write_nothing_exist_and_change_only_local_files_or_processes():
+    assert {path for path, _, _ in walk()} >= WRITE_NOTHING
+
+    groups = {path.split()[0] for path in CHANGES if {path, path.split()[0]} & WRITE_NOTHING}
+    assert groups == {"cert", "cluster", "keyring", "snapshot"}

@@ -1,14 +1,15 @@
-"""The diagnosis added to a failure: the leader, the down nodes and a remedy, from the nodes that respond."""
+"""The diagnosis added to a failure: what its level needs, and which voters the responding nodes lack."""
 
 from typing import Any
 
 import pytest
 
-from kvcli.commands.status import _fetch_status, _notes
+from kvcli.commands.status import _fetch_status, _notes, _rows
 from kvcli.connection.credentials import Credentials
 from kvcli.connection.settings import Settings
-from kvcli.help.cluster_diagnosis import describe, diagnose
-from kvcluster.advice import advice_of
+from kvcli.exit_codes import explain
+from kvcli.help.cluster_diagnosis import NO_MEMBER, UNEXPLAINED, diagnose
+from kvcluster.advice import Advice, advice_of
 from kvstore import errors
 from kvstore.http.answer import cluster_body
 from kvstore.model.results import ClusterView, MemberView
@@ -35,93 +36,175 @@ def view(node: str, leader: str | None, up: str, *, names: str = "n1 n2 n3", ter
     )
 
 
-def test_lost_majority_names_the_down_members() -> None:
-    assert describe([view("n1", leader=None, up="n1")]) == [
-        "no leader: 2 of 3 nodes are down: n2, n3 (as n1 sees it)",
-        "start 1 of them again: 2 of 3 voters must be running. Until then only --level one works",
-    ]
+def changed(original: ClusterView, name: str, **fields: Any) -> ClusterView:
+    members = [member._replace(**fields) if member.name == name else member for member in original.members]
+    return original._replace(members=members)
 
 
-def test_level_one_is_not_advised_where_it_does_not_work() -> None:
-    alone = view("n1", leader=None, up="n1")
-    assert describe([alone], level_one_failed=True)[1] == "start 1 of them again: 2 of 3 voters must be running"
-    assert describe([alone._replace(commit_index=1)])[1].startswith("start n2, n3: the first election")
+def down(names: str) -> str:
+    return f"down or cut off: {names}. Check the processes and the network; kv doctor shows more"
 
 
-def test_members_that_refuse_a_node_are_not_reported_as_down() -> None:
-    alone = view("n1", leader=None, up="n1")
-    members = [member._replace(refusal=None if member.reachable else "another cluster id") for member in alone.members]
-    problem, remedy = describe([alone._replace(members=members)])
-    assert problem == "no leader: n1 has no connection to n2: another cluster id"
-    assert "kv doctor" in remedy
-    assert "level one" not in remedy
+def cut_off(names: str, observer: str) -> str:
+    return f"running, but cut off from {observer}: {names}. Check the network between the peer addresses"
 
 
-def test_node_reachable_from_a_peer_is_not_down() -> None:
-    views = [view("n1", leader=None, up="n1"), view("n2", leader=None, up="n2 n3")]
-    assert describe(views) == ["no leader; an election is in progress: try again in a moment"]
+@pytest.fixture
+def lines(monkeypatch: pytest.MonkeyPatch):
+    """The advice for an error, if the endpoints respond with these views."""
+
+    async def advice(error, *views, level=None):
+        async def responses(*_: object) -> dict[str, ClusterView | Exception]:
+            return {"http://dead:1": errors.CannotConnect("x")} | {f"http://{each.node}:1": each for each in views}
+
+        monkeypatch.setattr("kvcli.help.cluster_diagnosis.cluster_views", responses)
+        await diagnose(error, Settings(("http://n1:1",), chosen_output=None, timeout_s=1.0), Credentials(), level)
+        return list(map(str, advice_of(error)))
+
+    return advice
 
 
-def test_diagnosis_says_how_many_nodes_must_restart() -> None:
-    names = "n1 n2 n3 n4 n5"
-    found = describe([view("n1", leader=None, up="n1", names=names), view("n2", leader=None, up="n1 n2", names=names)])
-    assert found == [
-        "no leader: 3 of 5 nodes are down: n3, n4, n5 (as n1 and n2 see it)",
-        "start 1 of them again: 3 of 5 voters must be running. Until then only --level one works",
-    ]
-
-    assert describe([view("n1", leader=None, up="n1", names="n1 n2")])[1].startswith("start it again: 2 of 2")
-    assert describe([view("n1", leader=None, up="n1", names="n1 n2 n3 n4")])[1].startswith(
-        "start 2 of them again: 3 of 4"
-    )
-
-
-def test_down_minority_is_reported_with_the_leader() -> None:
-    assert describe([view("n2", leader="n1", up="n1 n2")]) == ["n1 is the leader; 1 of 3 nodes is down: n3"]
-    assert describe([view("n2", leader="n3", up="n1 n2")]) == [
-        "no leader: 1 of 3 nodes is down: n3; an election is in progress: try again in a moment"
-    ]
-
-
-def test_down_learner_does_not_count_against_the_majority() -> None:
-    assert describe([view("n1", leader="n1", up="n1 n2 n3", names="n1 n2 n3 n9")]) == [
-        "n1 is the leader; 1 of 4 nodes is down: n9"
-    ]
-
-
-def test_no_diagnosis_when_all_nodes_are_up() -> None:
-    assert describe([view("n1", leader="n1", up="n1 n2 n3")]) == []
-    assert describe([]) == []
+ALONE = view("n1", leader=None, up="n1")
+HEALTHY = view("n1", leader="n1", up="n1 n2 n3")
+ONE_WORKS = "until then, --level one works"
+QUORUM_WORKS = "until then, --level quorum works"
 
 
 @pytest.mark.parametrize(
-    "error",
-    [errors.NotFound("x"), errors.BadRequest("x"), errors.CannotConnect("x")],
-    ids=["not found", "bad request", "cannot connect"],
+    ("level", "needed", "offer"),
+    [
+        ("all", "level all needs 3", [ONE_WORKS]),
+        ("quorum", "a majority is 2", [ONE_WORKS]),
+        ("one", "a majority is 2", []),
+        (None, "a majority is 2", []),
+    ],
 )
-async def test_unrelated_errors_trigger_no_diagnosis(error: errors.KvError | errors.LocalError) -> None:
-    await diagnose(error, Settings(("http://127.0.0.1:1",), chosen_output=None, timeout_s=1.0), Credentials())
-    assert list(map(str, advice_of(error))) == []
+async def test_lost_majority_is_compared_with_the_level(lines, level, needed, offer) -> None:
+    expected = [f"no leader; n1 reaches 1 of 3 voters, and {needed}", down("n2, n3"), *offer]
+
+    assert await lines(errors.NoQuorum("x", level=level), ALONE) == expected
+    assert await lines(errors.ConnectionLost("x"), ALONE, level=level) == expected
 
 
-async def test_recovered_majority_suggests_a_retry(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def fake_query(*_: object) -> dict[str, ClusterView | Exception]:
-        return {
-            "http://127.0.0.1:1": view("n2", leader="n1", up="n1 n2 n3"),
-            "http://127.0.0.1:2": errors.CannotConnect("x"),
-        }
+async def test_level_all_gets_the_view_of_the_leader_and_not_of_the_node_that_is_cut_off(lines) -> None:
+    views = ALONE, view("n3", leader="n2", up="n2 n3"), view("n2", leader="n2", up="n2 n3")
 
-    monkeypatch.setattr("kvcli.help.cluster_diagnosis.cluster_views", fake_query)
-    error = errors.NoQuorum("1 of 3 voters is reachable")
-    await diagnose(error, Settings(("http://127.0.0.1:1",), chosen_output=None, timeout_s=1.0), Credentials())
-    assert list(map(str, advice_of(error))) == ["all nodes are up now, and n1 is the leader: try again"]
+    assert await lines(errors.MembersUnreachable("x", level="all"), *views) == [
+        "n2 is the leader; n2 reaches 2 of 3 voters, and level all needs 3",
+        cut_off("n1", "n2"),
+        QUORUM_WORKS,
+    ]
 
 
-async def test_failed_status_query_adds_no_diagnosis(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvcli.limits.SITUATION_ASK_S_MAX", 0.05)
-    error = errors.NoQuorum("1 of 3 voters is reachable")
-    await diagnose(error, Settings(("http://127.0.0.1:1",), chosen_output=None, timeout_s=1.0), Credentials())
-    assert list(map(str, advice_of(error))) == []
+async def test_nodes_that_respond_are_cut_off_and_not_down(lines) -> None:
+    found = await lines(errors.NoQuorum("x", level="quorum"), ALONE, view("n2", leader=None, up="n2"))
+
+    assert found[1:] == [cut_off("n2", "n1"), down("n3"), ONE_WORKS]
+
+
+async def test_leader_that_has_not_stepped_down_yet_lacks_its_majority(lines) -> None:
+    assert await lines(errors.DeadlineExceeded("x", level="quorum"), view("n1", leader="n1", up="n1")) == [
+        "n1 is the leader; n1 reaches 1 of 3 voters, and a majority is 2",
+        down("n2, n3"),
+        ONE_WORKS,
+    ]
+
+
+async def test_first_election_needs_every_founder(lines) -> None:
+    error = errors.NoLeader("x", level="quorum")
+
+    assert await lines(error, view("n1", leader=None, up="n1 n2", term=0)) == [
+        "no leader; n1 reaches 2 of 3 voters, and the first election of a new cluster needs 3",
+        down("n3"),
+    ]
+    assert explain(error) == "x. Nothing was applied."
+
+
+@pytest.mark.parametrize("knows_it", [True, False])
+async def test_view_of_a_removed_node_is_ignored(lines, knows_it) -> None:
+    alarms = [{"code": "removed", "node": "n3", "detail": ""}] if knows_it else []
+    removed = view("n3", leader=None, up="n1 n3")._replace(commit_index=8, alarms=alarms)
+    member = view("n1", leader=None, up="n1", names="n1 n2")
+
+    assert await lines(errors.NotAVoter("x"), removed, member) == [
+        "no leader; n1 reaches 1 of 2 voters, and a majority is 2",
+        down("n2"),
+        f"n3 is {NO_MEMBER}",
+    ]
+    if knows_it:
+        assert await lines(errors.NotAVoter("x"), removed) == [f"n3 is {NO_MEMBER}"]
+
+
+async def test_member_that_is_refused_is_not_reported_as_down(lines) -> None:
+    refused = "n1 has no connection to n3: another data directory. A restart will not help; see kv doctor"
+    leader = changed(HEALTHY, "n3", reachable=False, refusal="another data directory")
+    wiped = view("n3", leader=None, up="n3", term=0)
+    alone = changed(ALONE, "n3", refusal="another data directory")
+
+    assert (await lines(errors.MembersUnreachable("x", level="all"), wiped, leader))[1:] == [refused, QUORUM_WORKS]
+    assert (await lines(errors.NoQuorum("x", level="quorum"), alone))[1:] == [refused, down("n2")]
+
+
+async def test_voter_that_cannot_serve_explains_a_refusal_at_level_all(lines) -> None:
+    found = await lines(errors.DeadlineExceeded("x", level="all"), changed(HEALTHY, "n2", not_ready="it is full"))
+
+    assert found[1:] == ["n2 cannot serve: it is full", QUORUM_WORKS]
+
+
+async def test_missing_member_explains_a_receipt_that_only_it_knows(lines) -> None:
+    found = await lines(errors.MembersUnreachable("x"), view("n1", leader="n1", up="n1 n2"))
+
+    assert found == ["n1 is the leader; n1 reaches 2 of 3 voters", down("n3")]
+
+
+@pytest.mark.parametrize(
+    ("level", "shown", "expected"),
+    [
+        ("all", HEALTHY, ["n1 is the leader; n1 reaches 3 of 3 voters, and level all needs 3"]),
+        ("all", view("n1", None, "n1 n2 n3"), ["no leader; n1 reaches 3 of 3 voters, and level all needs 3"]),
+        ("quorum", view("n1", "n1", "n1 n2"), ["n1 is the leader; n1 reaches 2 of 3 voters"]),
+        ("quorum", view("n1", "n3", "n1 n2"), ["no leader; n1 reaches 2 of 3 voters", down("n3")]),
+        ("quorum", view("n1", "n1", "n1 n2", names="n1 n2 n9"), ["n1 is the leader; n1 reaches 2 of 2 voters"]),
+        ("quorum", view("n1", "n2", "n1 n2", names="n1 n2 n3 n4"), ["n2 is the leader; n1 reaches 2 of 4 voters"]),
+    ],
+    ids=["healthy", "election", "minority down", "leader just lost", "learner down", "view of a follower"],
+)
+async def test_views_that_show_no_cause_lead_to_no_guess(lines, level, shown, expected) -> None:
+    error = errors.NoLeader("x", level=level)
+
+    assert await lines(error, shown) == [*expected, UNEXPLAINED]
+    assert "Try again" in explain(error)
+
+
+async def test_without_views_the_cause_is_unknown(lines) -> None:
+    assert await lines(errors.DeadlineExceeded("x")) == [
+        "no node has reported its view, so the cause is unknown; kv doctor checks more"
+    ]
+
+
+@pytest.mark.parametrize(
+    "error", [errors.NotFound("x"), errors.CannotConnect("x"), errors.NotAVoter("x"), errors.AuthChanged("x")], ids=repr
+)
+async def test_error_that_names_its_cause_gets_no_diagnosis(lines, error) -> None:
+    assert await lines(error, HEALTHY) == []
+
+
+async def test_commands_for_a_local_cluster_replace_the_general_advice(lines, monkeypatch) -> None:
+    remedy = Advice("start n2, n3", ("kv cluster up n2 n3",))
+    monkeypatch.setattr("kvcli.help.connection_help.local_remedies", lambda *_, **__: [remedy])
+    silence = errors.DeadlineExceeded("x", read=True)
+
+    assert (await lines(errors.NoQuorum("x", level="quorum"), ALONE))[1:] == [str(remedy), ONE_WORKS]
+    assert await lines(silence) == [str(remedy)]
+    assert explain(silence) == "x."
+    assert str(remedy) not in await lines(errors.NoLeader("x"), HEALTHY)
+
+
+def test_kv_status_shows_no_role_for_a_member_that_is_not_reached() -> None:
+    document = cluster_body(view("n1", leader="n1", up="n1 n2"))
+
+    assert [(row[1], row[-1]) for row in _rows(document)] == [("follower", "0"), ("follower", "0"), ("-", "-")]
+    assert document["members"][2]["role"] == "follower"
 
 
 async def test_status_ignores_the_stale_view_of_a_removed_member(

@@ -165,7 +165,7 @@ class TestExitCodes:
         def interrupted(*_: object, **__: object) -> None:
             raise KeyboardInterrupt
 
-        monkeypatch.setattr(main.cli, "make_context", interrupted)
+        monkeypatch.setattr("kvcli.commands.put.run_with_client", interrupted)
         assert main.run(["put", "k", "v"]) == Exit.INTERRUPTED
         assert "may have taken effect" in capsys.readouterr().err
 

@@ -8,6 +8,7 @@ import os
 import shlex
 import ssl
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,8 @@ from kvcli import main
 from kvcli.commands.doctor import gather
 from kvcli.connection.settings import Settings
 from kvcli.exit_codes import Exit
-from kvcli.help.connection_help import advice, advise, remedy_for
+from kvcli.help import connection_help
+from kvcli.help.connection_help import advise_on_connecting, local_remedies, remedy_for
 from kvcluster import processes
 from kvcluster.advice import advice_of
 from kvcluster.topology import FILE_NAME, Topology, free_ports
@@ -35,6 +37,10 @@ def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "notes"))
     monkeypatch.chdir(tmp_path)
     return tmp_path
+
+
+def advice(endpoints: Sequence[str]) -> list[str]:
+    return list(map(str, connection_help.advice(endpoints)))
 
 
 def quoted(path: Path) -> str:
@@ -58,7 +64,7 @@ def fake_cluster(directory: Path, *, running: tuple[str, ...] = ()) -> Topology:
 
 def test_default_endpoint_advice_explains_how_to_start_a_cluster() -> None:
     assert advice(DEFAULT_ENDPOINTS) == [
-        'kv cluster up --nodes 3 --dir ./demo starts a cluster; then: eval "$(kv cluster env --dir ./demo)"',
+        'To start a cluster: kv cluster up --dir demo; then: eval "$(kv cluster env --dir demo)"',
         "For a single node, run 'kv serve'. For remote nodes, set --endpoints or KV_ENDPOINTS.",
     ]
     assert advice(("https://127.0.0.1:8480",)) == advice(DEFAULT_ENDPOINTS)
@@ -99,7 +105,7 @@ def test_foreign_port_records_are_ignored(workdir: Path, monkeypatch: pytest.Mon
 def test_single_down_node_is_named(workdir: Path) -> None:
     topology = fake_cluster(workdir / "c", running=("n1", "n3"))
     assert advice(topology.endpoints[1:2]) == [
-        f"n2 of the cluster in {workdir}/c is not running: kv cluster up --dir {quoted(workdir / 'c')}"
+        f"n2 of the cluster in {workdir}/c is not running: kv cluster up n2 --dir {quoted(workdir / 'c')}"
     ]
     assert advice(topology.endpoints[:1]) == [
         f"The cluster in {workdir}/c is running; is it still starting? kv cluster status --dir {quoted(workdir / 'c')}"
@@ -127,11 +133,27 @@ def test_directory_without_endpoints_gets_advice_for_its_state(workdir: Path, mo
     assert advice(DEFAULT_ENDPOINTS) == [f"The cluster in c is running, and has other endpoints: {follow_up}"]
 
 
-def test_default_cluster_directory_is_inspected(workdir: Path) -> None:
-    fake_cluster(workdir / "kv-cluster")
-    assert advice(DEFAULT_ENDPOINTS)[0].startswith(
-        "The cluster in kv-cluster is not running: kv cluster up --dir kv-cluster"
-    )
+@pytest.mark.parametrize("name", ["kv-cluster", "kv-quickstart"])
+def test_default_cluster_directory_is_inspected(workdir: Path, name: str) -> None:
+    fake_cluster(workdir / name)
+    assert advice(DEFAULT_ENDPOINTS)[0].startswith(f"The cluster in {name} is not running: kv cluster up --dir {name}")
+
+
+def test_directory_for_hosts_gets_no_local_commands(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (workdir / FILE_NAME).write_text('{"format": 1}')
+    monkeypatch.setenv("KV_CLUSTER_DIR", str(workdir))
+    assert str(workdir) not in " ".join(advice(DEFAULT_ENDPOINTS))
+
+
+def test_endpoints_belong_to_a_local_cluster_only_if_no_other_has_one(workdir: Path) -> None:
+    ours = fake_cluster(workdir / "c").endpoints
+    theirs = fake_cluster(workdir / "d").endpoints
+    stopped = connection_help.advice(ours)
+
+    assert local_remedies([*ours, "http://127.0.0.1:1"]) == stopped  # a node that was removed
+    assert local_remedies([*ours, theirs[0]]) == []
+    assert local_remedies([*ours, "http://db.example:8480"]) == []
+    assert local_remedies(ours, has_responded=True) == []  # another node has taken a port
 
 
 def test_variables_of_a_deleted_cluster_are_explained(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -155,7 +177,7 @@ def test_advice_accompanies_only_connection_failures() -> None:
     unreachable = errors.CannotConnect("x")
     refused = errors.NotFound("x")
     for error in (unreachable, refused):
-        advise(error, DEFAULT_ENDPOINTS)
+        advise_on_connecting(error, DEFAULT_ENDPOINTS)
     assert list(map(str, advice_of(unreachable))) == advice(DEFAULT_ENDPOINTS)
     assert list(map(str, advice_of(refused))) == []
 
@@ -164,10 +186,10 @@ async def test_doctor_gives_advice_for_each_unreachable_endpoint(workdir: Path) 
     topology = fake_cluster(workdir / "c", running=("n1",))
     evidence = await gather(Settings(tuple(topology.endpoints[1:]), chosen_output=None, timeout_s=1.0))
 
-    remedy = f"kv cluster up --dir {quoted(workdir / 'c')}"
+    flag = f"--dir {quoted(workdir / 'c')}"
     assert evidence.todos == {
-        topology.endpoints[1]: f"n2 of the cluster in {workdir}/c is not running: {remedy}",
-        topology.endpoints[2]: f"n3 of the cluster in {workdir}/c is not running: {remedy}",
+        topology.endpoints[1]: f"n2 of the cluster in {workdir}/c is not running: kv cluster up n2 {flag}",
+        topology.endpoints[2]: f"n3 of the cluster in {workdir}/c is not running: kv cluster up n3 {flag}",
     }
 
 
@@ -180,7 +202,7 @@ def test_responding_node_is_not_advised_to_start() -> None:
     ssl_error.reason = "CERTIFICATE_VERIFY_FAILED"
     distrust = errors.CannotConnect(distrust_reason(ssl_error))
     assert remedy_for(distrust, url) == remedy_for(errors.BadRequest("this port requires TLS"), url) == ""
-    advise(distrust, [url])
+    advise_on_connecting(distrust, [url])
     assert list(map(str, advice_of(distrust))) == []
 
 
