@@ -46,14 +46,13 @@ def add(cluster: Cluster, connect: Connect, name: str | None, timeout_s: float) 
         if name is None or is_new:
             candidates = [name] if name else (f"n{number}" for number in itertools.count(1))
             name = lifecycle.add_node(cluster, (candidate for candidate in candidates if candidate not in listed))
-        if name not in listed:
-            _add_member(cluster, client, name, is_new=is_new)
-
-        deadline = time.monotonic() + timeout_s
-        cluster.stop(name)  # a former member may still run, and report its removal or its lost data for a moment
-        _start(cluster, name)
-        _wait_until_voter(cluster, client, name, deadline)
-    startup.wait(cluster, [name], max(0.0, deadline - time.monotonic()))
+        try:
+            if name not in listed:
+                _add_member(cluster, client, name, is_new=is_new)
+            _start_until_voter(cluster, client, name, timeout_s)
+        except KeyboardInterrupt as interrupt:
+            advise(interrupt, f"to finish the change: {cluster_command(topology.directory, 'add', name)}")
+            raise
     return name
 
 
@@ -138,15 +137,15 @@ def _add_member(cluster: Cluster, client: Client, name: str, *, is_new: bool) ->
         raise
 
 
-def _start(cluster: Cluster, name: str) -> None:
-    with startup.advising_on_taken_port(cluster, [name]):
-        cluster.launch([name])
+def _start_until_voter(cluster: Cluster, client: Client, name: str, timeout_s: float) -> None:
+    cluster.stop(name)  # a former member may still run, and would report its removal or its lost data for a moment
+    startup.launch(cluster, [name])
 
-
-def _wait_until_voter(cluster: Cluster, client: Client, name: str, deadline: float) -> None:
+    deadline = time.monotonic() + timeout_s
     while not any(member.name == name and member.voter for member in client.cluster().members):
         cluster.check_alive([name])
         if time.monotonic() >= deadline:
             error = NotReady(f"{name} was added and runs, but has not caught up yet. It will vote once it has")
             raise Roster.of(cluster).advise_repair(error)
         time.sleep(_POLL_S)
+    startup.wait(cluster, [name], max(0.0, deadline - time.monotonic()))

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvcluster import faults, probe
 from kvcluster.advice import advise, cluster_command
+from kvcluster.taken_ports import advise_on_taken_port, taken_ports
 from kvcluster.topology import Topology
 from kvstore.model.member_health import LOST_DATA, REMOVED_FROM_CLUSTER
 from kvstore.model.membership import majority
@@ -217,7 +218,12 @@ class Roster:
         directory = self.topology.directory
         lost = [name for name in names if name in self.lost]
         removed = [name for name in names if name in self.removed]
-        if stopped := [name for name in names if name not in lost + removed]:
+        stopped = [name for name in names if name not in lost + removed]
+        dead = [name for name, condition in self.conditions.items() if condition in ("dead", "stopped")]
+        if taken := taken_ports(self.topology, [name for name in stopped if name in dead]):
+            advise(error, f"{', '.join(stopped)} cannot start while port {taken[0]} is in use")
+            advise_on_taken_port(error, self.topology, dead, stopped)
+        elif stopped:
             advise(error, f"start {', '.join(stopped)}", cluster_command(directory, "up", *stopped))
 
         if lost and self.has_lost_majority:

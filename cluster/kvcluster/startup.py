@@ -5,17 +5,13 @@ members, and end at once, with advice, when waiting cannot help.
 """
 
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import replace
+from collections.abc import Sequence
 from typing import Final
 
-from kvcluster import probe
-from kvcluster.advice import advise, cluster_command, connect_command
-from kvcluster.reservations import reserving_cluster_file
+from kvcluster import probe, taken_ports
 from kvcluster.roster import Roster
 from kvcluster.supervisor import Cluster, NotReady, PortTaken
-from kvcluster.topology import PROXIES_PROCESS, Topology, free_ports, lock_directory, port_is_free
+from kvcluster.topology import PROXIES_PROCESS, Topology, lock_directory
 
 _POLL_S: Final = 0.05
 
@@ -32,8 +28,7 @@ def up(cluster: Cluster, timeout_s: float, names: Sequence[str] = (), *, new_por
 
     if new_ports:
         _replace_taken_ports(cluster, targets)
-    with advising_on_taken_port(cluster, names):
-        cluster.launch(targets)
+    launch(cluster, targets)
 
     roster = wait(cluster, targets, timeout_s, needs_majority=not names)
     _require_members(roster, names)
@@ -54,8 +49,7 @@ def restart(cluster: Cluster, timeout_s: float, names: Sequence[str]) -> None:
     for group in [down, *running] if down else running:
         for name in group:
             cluster.stop(name)
-        with advising_on_taken_port(cluster, group):
-            cluster.launch(group)
+        launch(cluster, group)
         roster = wait(cluster, group, timeout_s, needs_majority=False)
 
     if not roster.has_majority:
@@ -103,65 +97,35 @@ def _require_members(roster: Roster, names: Sequence[str]) -> None:
         raise roster.advise_start(NotReady(f"not a member of the cluster: {', '.join(removed)}"), removed)
 
 
-# -- taken ports
-
-
-@contextmanager
-def advising_on_taken_port(cluster: Cluster, names: Sequence[str]) -> Iterator[None]:
-    """Add the remedy to PortTaken. `names` are the nodes that it starts; none stands for all."""
+def launch(cluster: Cluster, names: Sequence[str]) -> None:
+    """`Cluster.launch`, with advice if a port is taken."""
     try:
-        yield
+        cluster.launch(names)
     except PortTaken as error:
-        _advise_on_taken_port(cluster, error, names)
+        named = [] if list(names) == cluster.topology.names else names
+        taken_ports.advise_on_taken_port(error, cluster.topology, cluster.dead_nodes(), named)
         raise
-
-
-def _advise_on_taken_port(cluster: Cluster, error: PortTaken, names: Sequence[str]) -> None:
-    topology = cluster.topology
-    twin = _node_that_runs_elsewhere(cluster)
-    if twin is None:
-        up_command = cluster_command(topology.directory, "up", *names, "--new-ports")
-        advise(error, "stop that program, or move to free ports", up_command, connect_command(topology.directory))
-        return
-
-    owner = reserving_cluster_file(topology.node(twin).http_port)
-    if owner is not None and not owner.parent.samefile(topology.directory):
-        text = f"the cluster in {owner.parent} has the same ports, so only one of them can run. To stop that one"
-        advise(error, text, cluster_command(owner.parent, "down"))
-    else:
-        advise(error, f"{twin} seems to run already, from a copy of this directory or without its pid file: stop it")
-
-
-def _node_that_runs_elsewhere(cluster: Cluster) -> str | None:
-    """A dead node whose HTTP and peer ports are both taken, which hardly happens by chance."""
-    for node in cluster.topology.nodes:
-        if cluster.state(node.name) == "dead" and not port_is_free(node.http_port) and not port_is_free(node.peer_port):
-            return node.name
-    return None
 
 
 def _replace_taken_ports(cluster: Cluster, names: Sequence[str]) -> None:
     """Give the dead nodes among `names`, and dead link proxies, free ports in place of taken ones."""
-    if _node_that_runs_elsewhere(cluster) is not None:
-        return  # on other ports, a copy would contact the original's members and get them fenced as duplicates
-
     with lock_directory(cluster.topology.directory):
-        topology = Topology.load(cluster.topology.directory)
+        old = cluster.topology = Topology.load(cluster.topology.directory)
+        if taken_ports.node_that_runs_elsewhere(old, cluster.dead_nodes()) is not None:
+            return  # on other ports, a copy would reach the original's members, which would fence one of the two
+
         dead = [name for name in (*names, PROXIES_PROCESS) if cluster.state(name) == "dead"]
-        taken = [port for name in dead for port in topology.ports(name) if not port_is_free(port)]
+        taken = taken_ports.taken_ports(old, dead)
         if not taken:
             return
-
-        moves = dict(zip(taken, free_ports(len(taken)), strict=True))
-        nodes = tuple(node.with_ports(moves) for node in topology.nodes)
-        links = tuple(replace(link, port=moves.get(link.port, link.port)) for link in topology.links)
-        cluster.topology = replace(topology, nodes=nodes, links=links)
+        cluster.topology = taken_ports.with_free_ports(old, taken)
         cluster.topology.save()
+    cluster.report(f"replaced the taken {'port' if len(taken) == 1 else 'ports'} {', '.join(map(str, taken))}")
 
-    for old, new in moves.items():
-        cluster.report(f"port {new} replaces {old}")
-    # The proxies and the nodes behind them read the addresses of their peers only when they start.
-    if topology.links and links != topology.links:
+    # Link proxies, and the nodes that dial them, read the addresses only when they start.
+    if cluster.topology.links != old.links:
+        running = [name for name in old.names if cluster.state(name) != "dead"]
         cluster.down()
-    elif topology.links and any(node.peer_port in moves for node in topology.nodes):
+        cluster.launch(running)
+    elif old.links and any(node.peer_port in taken for node in old.nodes):
         cluster.stop(PROXIES_PROCESS)

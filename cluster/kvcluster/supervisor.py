@@ -22,6 +22,7 @@ from typing import Any, Final, Literal
 from kvcluster import faults, probe, processes
 from kvcluster.processes import Process, State
 from kvcluster.roster import Roster
+from kvcluster.taken_ports import node_that_runs_elsewhere
 from kvcluster.topology import LOG_FILE, PROXIES_PROCESS, Topology, lock_directory, port_is_free
 from kvstore.client import Tls
 from kvstore.config import SETTINGS
@@ -148,6 +149,10 @@ class Cluster:
         self._reap(name)
         return "dead" if process is None else processes.state(process)
 
+    def dead_nodes(self) -> list[str]:
+        """The nodes that have no process, whether they were stopped or have died."""
+        return [name for name in self.topology.names if self.state(name) == "dead"]
+
     def _reap(self, name: str) -> None:
         """Collect the exit status of a child that has exited, so that it does not stay a zombie."""
         if name in self._children:
@@ -232,7 +237,8 @@ class Cluster:
                 self._progress(f"{', '.join(running)} {'is' if len(running) == 1 else 'are'} running already")
 
             # The directory may be a copy of a running cluster, whose members a started node would disturb.
-            for name in names:
+            twin = node_that_runs_elsewhere(self.topology, self.dead_nodes())
+            for name in self._with_proxies([*names, twin] if twin else names):
                 if self.state(name) == "dead":
                     self._wait_for_ports(name)
             for name in names:
@@ -314,7 +320,7 @@ class Cluster:
 
     def check_alive(self, names: Sequence[str]) -> None:
         """Raise NodeExited if one of these nodes, or the link proxies, have died."""
-        for name in [PROXIES_PROCESS, *names] if self.topology.links else names:
+        for name in self._with_proxies(names):
             if self.state(name) == "dead":
                 raise self._exit_error(name)
 
@@ -334,6 +340,9 @@ class Cluster:
         home.mkdir(parents=True, exist_ok=True)
         endpoints = {"KV_ENDPOINTS": ",".join(self.topology.endpoints)}
         return self._spawn([*self._kv_command(), *command], home, endpoints)
+
+    def _with_proxies(self, names: Sequence[str]) -> Sequence[str]:
+        return [PROXIES_PROCESS, *names] if self.topology.links else names
 
     def _kv_command(self) -> list[str]:
         return [self._program] if os.path.isabs(self._program) else [sys.executable, "-m", self._program]

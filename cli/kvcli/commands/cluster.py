@@ -336,7 +336,7 @@ def _open_with_proxies(directory: Path | None) -> "Cluster":
     directory = find_directory(directory)
     local_cluster = open_cluster(directory)
     if local_cluster.topology.links and local_cluster.state(PROXIES_PROCESS) == "dead":
-        has_nodes = any(local_cluster.state(name) != "dead" for name in local_cluster.topology.names)
+        has_nodes = local_cluster.dead_nodes() != local_cluster.topology.names
         subject = f"the link proxies of {directory} are" if has_nodes else f"the cluster in {directory} is"
         raise advise(NoProxies(f"{subject} not running"), "to start again", cluster_command(directory, "up"))
     return local_cluster
@@ -347,7 +347,7 @@ def _require_alive(local_cluster: "Cluster", names: Sequence[str]) -> None:
     from kvcluster.roster import Roster
     from kvcluster.supervisor import NotReady
 
-    dead = [name for name in local_cluster.topology.names if name in names and local_cluster.state(name) == "dead"]
+    dead = [name for name in local_cluster.dead_nodes() if name in names]
     if dead:
         error = NotReady(f"{', '.join(dead)} {'is' if len(dead) == 1 else 'are'} not running; nothing was done")
         raise Roster.of(local_cluster).advise_start(error, dead)
