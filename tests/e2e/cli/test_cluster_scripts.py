@@ -7,7 +7,8 @@ import subprocess
 import pytest
 
 from kvcluster.lifecycle import destroy
-from tests.support.commands import ROOT, environment_with_kv
+from kvcluster.topology import Topology
+from tests.support.commands import ROOT, environment, environment_with_kv
 from tests.support.steady import STEADY, wait_for
 
 
@@ -51,3 +52,20 @@ def test_acknowledged_write_survives_a_failover(shell, tmp_path):
 
     shell("cluster/down.sh --purge")
     assert not (tmp_path / "kv-cluster").exists()
+
+
+def test_scripts_name_the_quick_start_and_how_to_get_kv(shell, tmp_path):
+    for name in ("kv-quickstart", "kv-cluster"):
+        (tmp_path / name).mkdir()
+        Topology.create(tmp_path / name, 1).save()
+    (tmp_path / "path").mkdir()
+    for program in ("bash", "dirname"):
+        (tmp_path / "path" / program).symlink_to(shutil.which(program))
+    without_kv = environment() | {"PATH": str(tmp_path / "path")}
+
+    done = subprocess.run(["cluster/status.sh"], cwd=tmp_path, env=without_kv, capture_output=True, text=True)
+
+    assert done.returncode == 0, done.stderr
+    assert "kv-cluster/n1" in done.stdout
+    assert "add --dir kv-quickstart" in done.stderr
+    assert ". bin/activate" in done.stderr

@@ -43,7 +43,8 @@ def test_the_tour_runs_from_top_to_bottom(tmp_path: Path) -> None:
     texts.insert(2, f"python - <<'EOF'\n{code}\nEOF")
     texts[2:2] = [f"! {command}" if shown.startswith("kv: ") else command for command, shown in transcript()]
 
-    started, *session, program, written, locked, failover, minority, odds, simulated = run_commands(texts[1:], tmp_path)
+    outputs = run_commands(texts[1:], tmp_path)
+    started, *session, program, written, locked, failover, grown, minority, odds, simulated = outputs
 
     assert list(map(comparable, session)) == [comparable(shown) for _, shown in transcript()]
     assert "n3 is ready" in started
@@ -55,9 +56,13 @@ def test_the_tour_runs_from_top_to_bottom(tmp_path: Path) -> None:
     assert "exit code 4: the lock is taken" in locked
     assert "killed the leader, n" in failover
     assert "still held" in failover
+    assert "added n5" in grown
+    assert "level one" in grown
+    assert "level quorum, acknowledged by 3 (3 needed)" in grown
+    assert "exit code 4: refused" in grown
     assert "exit code 4" in minority
     assert "receipt n" in minority
     assert "words" in minority.partition("receipt n")[2]
     assert re.findall(r"[\d.]+h\b", odds) == ["2.6h", "5.2h"]
     assert "Passed: every guarantee held in 10 runs" in simulated
-    assert not (tmp_path / "demo" / "n1").exists()
+    assert not (tmp_path / "demo").exists()

@@ -34,5 +34,5 @@ def nodes_with_roles(directory: Path) -> list[dict[str, Any]]:
 def stop(directory: Path) -> None:
     if (directory / FILE_NAME).exists():
         cluster = Cluster.open(directory)
-        for name in cluster.topology.names:
+        for name in cluster.topology.processes:
             cluster.kill(name)

@@ -1,0 +1,267 @@
+"""A local cluster grows and shrinks, its nodes start and stop singly, and the advice of its refusals works."""
+
+import json
+import shlex
+import shutil
+import socket
+from unittest import mock
+
+import pytest
+
+from kvcluster import faults, startup
+from kvcluster.roster import Roster
+from kvcluster.supervisor import Cluster
+from kvcluster.topology import FILE_NAME, HOST, Topology
+from kvstore.client import Client
+from kvstore.errors import MembershipRefused
+from tests.support.cli.command_tree import kv
+from tests.support.long_cases import long_except
+from tests.support.steady import PATIENCE_S, STEADY, wait_for
+
+PASSWORD = "long enough"
+# Longer than a test may take, so a command that waits in vain fails it.
+FOREVER = "--wait 600"
+
+
+class Shell:
+    """Runs `kv cluster` in this process, on the directory of one cluster."""
+
+    def __init__(self, cluster, capsys):
+        self.directory = cluster.topology.directory
+        self.stderr = ""
+        self._capsys = capsys
+
+    @property
+    def cluster(self):
+        return Cluster.open(self.directory)
+
+    def run(self, line, code=0):
+        """Run `kv cluster LINE`, and return its JSON."""
+        return self._run(["cluster", *line.split(), "--dir", str(self.directory)], code)
+
+    def _run(self, words, code):
+        actual, stdout = kv(*words, "-o", "json")
+        self.stderr = self._capsys.readouterr().err
+        assert actual == code, self.stderr
+        return json.loads(stdout) if stdout else None
+
+    def follow_advice(self):
+        for command in json.loads(self.stderr.splitlines()[-1])["advice"]:
+            if not command.startswith("eval"):  # `client` reads the endpoints anew
+                self._run(shlex.split(command)[1:], 0)
+
+    def column(self, field):
+        return {node["name"]: node[field] for node in self.run("status")["nodes"]}
+
+    def client(self):
+        endpoints = self.run("env")["KV_ENDPOINTS"]
+        return Client.from_env(endpoints=endpoints, tls=self.cluster.tls, timeout_s=PATIENCE_S, discover=False)
+
+    def voters(self):
+        """How many nodes acknowledge a write at level ALL."""
+        with self.client() as client:
+            return client.put("probe", "x", level="all").acked
+
+
+@pytest.fixture
+def start(steady_cluster, monkeypatch, capsys):
+    for name, value in STEADY.items():
+        monkeypatch.setenv(name, value)
+    return lambda *arguments, **options: Shell(steady_cluster(*arguments, **options), capsys)
+
+
+@pytest.mark.parametrize(
+    "features", long_except(["", "auth", "tls", "redis etcd", "tls auth redis etcd"], ["", "tls auth redis etcd"])
+)
+def test_changed_members_survive_down_and_up(start, monkeypatch, features):
+    shell = start(1, **{feature: True for feature in features.split() if feature != "auth"})
+    with shell.client() as client:
+        client.put("kept", "1")
+        if "auth" in features:
+            client.enable_auth(PASSWORD)
+            shell.run("add", code=6)
+            monkeypatch.setenv("KV_USER", "root")
+            monkeypatch.setenv("KV_PASSWORD", PASSWORD)
+
+    assert shell.run("add")["name"] == "n2"
+    assert shell.run("remove n1")["lost_writes"] == 0
+    assert not list(shell.directory.rglob("*n1*"))
+    assert shell.run("add")["name"] == "n1"
+    shell.run("down")
+    assert [node["name"] for node in shell.run("up")["nodes"]] == ["n1", "n2"]
+
+    assert shell.voters() == 2
+    with shell.client() as client:
+        assert client.get_text("kept") == "1"
+    for port in shell.cluster.topology.ports("n1"):
+        socket.create_connection((HOST, port)).close()
+    assert len(shell.cluster.topology.ports("n1")) == (4 if "redis" in features else 2)
+
+    shell.run("down --purge")
+    assert not shell.directory.exists()
+
+
+def test_single_nodes_start_without_a_majority(start):
+    shell = start(3)
+    shell.run("down n1 n2")
+    shell.run("kill n3")
+    assert shell.column("state") == {"n1": "stopped", "n2": "stopped", "n3": "dead"}
+
+    shell.run(f"up n1 {FOREVER}")
+    assert "no majority: 2 of 3 voters must run, not 1" in shell.stderr
+    with shell.client() as client:
+        assert client.put("k", "v", level="one").receipt
+    shell.run(f"restart n1 {FOREVER}", code=4)
+    assert "kv cluster up n2 n3" in shell.stderr
+
+    shell.run("kill n1")
+    shell.run(f"restart n1 n2 {FOREVER}")
+    assert shell.column("state") == {"n1": "running", "n2": "running", "n3": "dead"}
+
+    for command in ("pause n1 n3", "resume n3", "remove n3"):
+        shell.run(command, code=4)
+    assert shell.cluster.state("n1") == "running"
+    shell.follow_advice()
+    shell.run("remove n3")
+
+
+def test_commands_follow_a_removal_by_kv_member(start):
+    shell = start(3)
+    *members, _ = shell.cluster.endpoints
+    with shell.client() as client:
+        client.remove_member("n3")
+
+    assert shell.run(f"up {FOREVER}")["endpoints"] == members
+    assert shell.column("role")["n3"] == "removed"
+    assert shell.run("env")["KV_ENDPOINTS"] == ",".join(members)
+    shell.run("down")
+    assert shell.run(f"up {FOREVER}")["endpoints"] == members
+
+    shell.run("up n3", code=4)
+    shell.follow_advice()
+    assert shell.voters() == 3
+    shell.run("add n3", code=4)
+    assert "n3 is a member already" in shell.stderr
+
+
+def test_member_outside_the_directory_is_named(start, tmp_path):
+    shell = start(1)
+    shell.run("add extra")
+    # The node moves to a directory of its own, as if it had been started by hand.
+    both = shell.cluster.topology
+    own, extra = both.nodes
+    outside = Cluster(Topology(tmp_path / "outside", both.token, (extra,)))
+    outside.topology.directory.mkdir()
+    both.home("extra").rename(outside.topology.home("extra"))
+    Topology(both.directory, both.token, (own,)).save()
+
+    try:
+        assert shell.column("state") == {"n1": "running", "extra": "external"}
+        assert shell.run("env")["KV_ENDPOINTS"] == f"{own.http},{extra.http}"
+        with shell.client() as client:
+            client.transfer_leader("extra")
+        wait_for(lambda: shell.cluster.leader() == "extra")
+
+        shell.run("kill leader", code=2)
+        assert "the leader, extra, is a member, but runs outside" in shell.stderr
+        shell.run("down")
+        assert "extra runs outside" in shell.stderr
+    finally:
+        outside.kill("extra")
+
+
+@pytest.mark.parametrize("history", long_except(["founder", "grown", "proxy", "stopped"], ["founder", "grown"]))
+def test_lost_data_is_named_at_once(start, history):
+    shell = start(2 if history == "grown" else 3, proxy=history == "proxy")
+    if history == "grown":
+        shell.run("add")
+    shell.run("down" if history == "stopped" else "kill n1")
+    shutil.rmtree(shell.cluster.topology.data_dir("n1"))
+
+    for _ in range(2):  # the second time, n1 runs, and has a new data directory
+        shell.run(f"up {FOREVER}", code=4)
+        assert "n1 has lost its data" in shell.stderr
+    shell.follow_advice()
+
+    shell.run("up")
+    assert shell.voters() == 3
+
+
+@pytest.mark.parametrize(
+    ("port", "proxy"),
+    long_except([("http", False), ("peer", False), ("peer", True), ("link", True)], [("peer", False)]),
+)
+def test_taken_port_starts_nothing_until_it_is_replaced(start, port, proxy):
+    shell = start(2, proxy=proxy)
+    shell.run("down")
+    topology = shell.cluster.topology
+    taken = topology.links[0].port if port == "link" else getattr(topology.node("n2"), f"{port}_port")
+
+    with socket.create_server((HOST, taken)):
+        shell.run("up", code=4)
+        assert f"port {taken}" in shell.stderr
+        assert shell.cluster.dead_nodes() == ["n1", "n2"]
+
+        shell.follow_advice()
+        assert shell.voters() == 2
+
+
+def test_copy_of_a_running_cluster_neither_starts_nor_changes_it(start, tmp_path, capsys):
+    original = start(3)
+    original.run("down n3")
+    copy = Shell(Cluster.open(shutil.copytree(original.directory, tmp_path / "copy")), capsys)
+
+    for command in ("up n3", "up --new-ports", "remove n3 --force"):
+        copy.run(command, code=4)
+        assert shlex.join(["down", "--dir", str(original.directory)]) in copy.stderr
+
+    assert copy.cluster.dead_nodes() == ["n1", "n2", "n3"]
+    assert (copy.directory / FILE_NAME).read_text() == (original.directory / FILE_NAME).read_text()
+    assert Roster.of(original.cluster).members == ["n1", "n2", "n3"]
+
+
+def test_partition_and_stopped_proxies_are_named_at_once(start):
+    shell = start(2, proxy=True)
+    for command in ("add", "remove n2"):
+        shell.run(command, code=2)
+        assert "--proxy" in shell.stderr
+
+    faults.partition(shell.cluster.topology, "n1|n2")
+    shell.run("kill n2")
+    shell.run(f"up {FOREVER}", code=4)
+    shell.follow_advice()
+    shell.run("up")
+
+    shell.run("down")
+    shell.run("heal", code=4)
+    assert "is not running" in shell.stderr
+
+
+def test_interrupted_addition_names_the_running_nodes_and_can_be_finished(start):
+    shell = start(1)
+    with mock.patch.object(startup, "launch", side_effect=KeyboardInterrupt):
+        shell.run("add", code=130)
+    assert "kv cluster add n2" in shell.stderr
+    assert "n1 keeps running" in shell.stderr
+
+    shell.run("add n2")
+    assert shell.voters() == 2
+
+    with mock.patch.object(startup, "wait", side_effect=KeyboardInterrupt):
+        shell.run("up", code=130)
+    assert "n1, n2 keep running" in shell.stderr
+
+
+def test_refused_change_leaves_the_directory_as_it_was(start):
+    shell = start(1, tls=True)
+    (shell.directory / "n7" / "data").mkdir(parents=True)
+    (shell.directory / "n7" / "data" / "notes").write_text("mine")
+    before = shell.cluster.topology, set((shell.directory / "tls").iterdir())
+
+    shell.run("remove n1", code=4)
+    for name in ("tls", "leader", "n7"):
+        shell.run(f"add {name}", code=2)
+    with mock.patch.object(Client, "add_member", side_effect=MembershipRefused("no")):
+        shell.run("add", code=4)
+
+    assert (shell.cluster.topology, set((shell.directory / "tls").iterdir())) == before

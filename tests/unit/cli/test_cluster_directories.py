@@ -1,0 +1,163 @@
+"""Which directory a command of `kv cluster` acts on, and that it refuses the wrong kind by name."""
+
+import os
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from kvcli.commands import cluster_hosts
+from kvcluster import lifecycle, members
+from kvcluster.production.plan import FORMAT
+from kvcluster.supervisor import Cluster
+from kvcluster.topology import FILE_NAME, Topology
+from tests.support.cli.command_tree import kv
+
+
+@pytest.fixture(autouse=True)
+def _empty_shell(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in [name for name in os.environ if name.startswith("KV_")]:
+        monkeypatch.delenv(name)
+
+
+def make_local(name):
+    Path(name).mkdir()
+    Topology.create(Path(name), 3).save()
+
+
+def make_hosts(name):
+    Path(name, "ca").mkdir(parents=True)
+    Path(name, FILE_NAME).write_text(f'{{"format": {FORMAT}, "ports": {{}}}}')
+    Path(name, "admin.toml").touch()
+
+
+@pytest.mark.parametrize(
+    ("clusters", "variable", "arguments", "used"),
+    [
+        pytest.param("kv-quickstart", "", "", "kv-quickstart", id="only the quick start"),
+        pytest.param("kv-quickstart other", "", "--dir other", "other", id="flag"),
+        pytest.param("kv-quickstart kv-cluster", "", "", "kv-cluster", id="also the default"),
+        pytest.param("kv-quickstart demo", "demo", "", "demo", id="variable"),
+    ],
+)
+def test_default_is_the_quick_start_only_if_there_is_no_other(monkeypatch, clusters, variable, arguments, used):
+    for name in clusters.split():
+        make_local(name)
+    monkeypatch.setenv("KV_CLUSTER_DIR", variable)
+
+    code, output = kv("cluster", "env", *arguments.split())
+    assert code == 0
+    assert output.splitlines()[0].rstrip("'").endswith(f"/{used}")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "used"),
+    [("", "kv-quickstart"), ("--wait 60", "kv-quickstart"), ("--nodes 3", "kv-cluster"), ("--tls", "kv-cluster")],
+)
+def test_only_options_of_a_new_cluster_start_a_second_one(monkeypatch, arguments, used):
+    make_local("kv-quickstart")
+    bring_up = Mock(return_value=Cluster.open(Path("kv-quickstart")))
+    monkeypatch.setattr(lifecycle, "bring_up", bring_up)
+
+    assert kv("cluster", "up", *arguments.split())[0] == 0
+    assert bring_up.call_args.args[0] == Path(used)
+
+
+def test_repeated_purge_spares_the_quick_start(capsys):
+    make_local("kv-quickstart")
+    make_local("kv-cluster")
+
+    assert [kv("cluster", "down", "--purge")[0] for _ in range(2)] == [0, 2]
+    assert "--dir kv-quickstart" in capsys.readouterr().err
+    assert os.listdir() == ["kv-quickstart"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("up n1 --dir new", "holds no cluster"),
+        ("up n1 --tls", "cannot be combined"),
+        ("up 5", "--nodes 5"),
+        ("up --nodes 4", "kv cluster add"),
+        ("down n1 --purge", "kv cluster remove"),
+        ("add 2", "not a number"),
+        ("add ../n4", "not a node name"),
+        ("add a=host", "is on this machine"),
+        ("remove n4", "there are n1, n2, n3"),
+    ],
+)
+def test_usage_error_changes_nothing(capsys, arguments, message):
+    make_local("kv-cluster")
+    before = sorted(Path().rglob("*"))
+
+    assert kv("cluster", *arguments.split())[0] == 2
+    assert message in capsys.readouterr().err
+    assert sorted(Path().rglob("*")) == before
+
+
+def test_env_prints_json_only_by_flag(monkeypatch):
+    make_local("kv-cluster")
+    monkeypatch.setenv("KV_OUTPUT", "json")
+
+    assert kv("cluster", "env")[1].startswith("export ")
+    assert kv("-o", "json", "cluster", "env")[1].startswith("{")
+
+
+@pytest.mark.parametrize(
+    "command", ["up", "up n1", "down", "env", "status", "kill n1", "pause n1", "resume n1", "restart n1", "heal"]
+)
+def test_local_command_refuses_a_directory_for_hosts(capsys, command):
+    make_hosts("prod")
+    assert kv("cluster", *command.split(), "--dir", "prod")[0] == 2
+    assert "prod is a directory of 'kv cluster init'" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("flag", ["", "--dir kv-cluster"])
+@pytest.mark.parametrize("command", ["apply", "replace n1", "renew", "set a=b"])
+def test_command_for_hosts_refuses_a_local_directory(capsys, command, flag):
+    make_local("kv-cluster")
+    assert kv("cluster", *command.split(), *flag.split())[0] == 2
+    assert "kv-cluster holds a cluster on this machine" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("local", "hosts", "arguments", "meant"),
+    [
+        ("kv-cluster", "", "add", "local"),
+        ("kv-cluster", "", "add kv4", "local"),
+        ("kv-quickstart", "", "remove n3", "local"),
+        ("", "kv-production", "add n4", "hosts"),
+        ("", "kv-production", "add", "needs HOST"),
+        ("kv-cluster", "kv-production", "add kv4", "hosts"),
+        ("kv-cluster", "kv-production", "add n4=kv4", "hosts"),
+        ("kv-cluster", "profile", "remove kv3", "hosts"),
+        ("kv-cluster", "kv-production", "add", "--dir kv-cluster or --dir kv-production"),
+        ("kv-cluster", "kv-production", "add n4", "--dir kv-cluster or --dir kv-production"),
+        ("kv-quickstart", "profile", "remove n3", "--dir kv-quickstart or --dir profile"),
+        ("kv-cluster", "profile", "remove leader", "--dir kv-cluster or --dir profile"),
+        ("kv-cluster", "kv-production", "add --dir kv-cluster", "local"),
+        ("kv-cluster", "kv-production", "remove n3 --dir kv-production", "hosts"),
+        ("", "", "add", "kv-cluster holds no cluster"),
+    ],
+)
+def test_add_and_remove_never_guess_between_two_clusters(monkeypatch, capsys, local, hosts, arguments, meant):
+    if local:
+        make_local(local)
+    if hosts:
+        make_hosts(hosts)
+    if hosts == "profile":
+        monkeypatch.setenv("KV_CONFIG", "profile/admin.toml")
+    changes = {"local": Mock(return_value=0), "hosts": Mock()}
+    for verb in ("add", "remove"):
+        monkeypatch.setattr(members, verb, changes["local"])
+        monkeypatch.setattr(cluster_hosts, f"{verb}_host", changes["hosts"])
+
+    code, _ = kv("cluster", *arguments.split())
+
+    changed = [kind for kind, change in changes.items() if change.called]
+    if meant in changes:
+        assert (code, changed) == (0, [meant])
+    else:
+        assert (code, changed) == (2, [])
+        assert meant in capsys.readouterr().err
