@@ -2,7 +2,8 @@
 
 1. It imports the sources of the standard library, and kills the leader halfway. Each acknowledged write is recorded in
    a ledger, and read back through every node. Puts without retries are in flight at the other nodes meanwhile.
-2. It runs one availability trial of the harness for each number of failed nodes, and checks the ledger again.
+2. It runs one availability trial of the harness for each number of failed nodes, and one that leaves the leader alone.
+   Then it checks the ledger again.
 3. It weights those trials, and compares the result with the formulas.
 
 The exit code is 0 only if nothing was lost and every prediction held. The cluster is left running.
@@ -32,10 +33,10 @@ from kvcluster.topology import FILE_NAME
 from kvjepsen.odds.cells import formulas, weighted_estimate
 from kvjepsen.odds.clusters import RealCluster, election_settings
 from kvjepsen.odds.in_flight import InFlightWrites, describe
+from kvjepsen.odds.kinds import BACKUP, KINDS, SETTING
 from kvjepsen.odds.plan import LEVELS, Layout, Trial, is_available
 from kvjepsen.odds.results import Observation
-from kvjepsen.odds.trials import verify_in_flight
-from kvjepsen.odds.write import Attempt
+from kvjepsen.odds.trials import run_trial, verify_in_flight
 from kvjepsen.run.ledger import Ledger, RecordingClient, audit_by_range
 from kvjepsen.run.observer import NotConverged, wait_converged
 from kvstore.errors import KvError, LocalError
@@ -51,6 +52,8 @@ _HEAD_START_S: Final = 0.005  # the puts without retries begin this long before 
 _NOT_LIBRARY: Final = (b"site-packages/", b"dist-packages/")
 _FINDINGS_SHOWN_MAX: Final = 10
 _OUTCOME_WORDS: Final = {"acknowledged": "served", "refused": "refused", "unknown": "unknown"}
+# The other protocols need further ports. The user's cluster keeps its settings, and may be too large for many backups.
+_KINDS: Final = tuple(kind for kind in KINDS if kind.protocol == "http" and kind not in (SETTING, BACKUP))
 
 
 async def run(cluster: Cluster) -> list[str]:
@@ -69,7 +72,9 @@ async def run(cluster: Cluster) -> list[str]:
         return problems
 
     click.echo("\n2. Kill nodes, and write at each level (predicted / happened)")
-    observations = [await trials.run_with_nodes_down(count) for count in range(NODES + 1)]
+    observations = [await trials.run_with_nodes_down(count, leader_failed=count > 0) for count in range(NODES + 1)]
+    # Only a leader that is left alone can show that the store commits without a majority.
+    observations.append(await trials.run_with_nodes_down(NODES - 1, leader_failed=False))
     _show(trial_lines(observations))
     problems = await _audit(cluster, ledger, prefixes)
 
@@ -122,7 +127,7 @@ class _LeaderKiller(Progress):
             self.pause_s = time.monotonic() - self._killed_s
 
 
-async def _import_and_kill_leader(trials: RealCluster, ledger: Ledger) -> tuple[list[bytes], InFlightWrites]:
+async def _import_and_kill_leader(trials: "_TrialCluster", ledger: Ledger) -> tuple[list[bytes], InFlightWrites]:
     """Return the prefix of each pass of the import, and the puts without retries that were in flight at the kill."""
     tree = Tree(sysconfig.get_path("stdlib"), ["*.py"], skip_too_large=True)
     tree.files = [(path, relative) for path, relative in tree.files if not relative.startswith(_NOT_LIBRARY)]
@@ -132,7 +137,7 @@ async def _import_and_kill_leader(trials: RealCluster, ledger: Ledger) -> tuple[
     leader = await asyncio.to_thread(cluster.wait_leader)
     followers = [name for name in trials.names if name != leader]
     with _LeaderKiller(cluster, leader, after_keys=len(tree.files) // 2) as killer, Tasks("quickstart") as tasks:
-        in_flight = InFlightWrites(trials.put_once, followers, "import", tasks)
+        in_flight = InFlightWrites(trials.put_once, followers, f"{trials.key_prefix}:import:", tasks)
         killing = tasks.start(killer.kill_during(in_flight), awaited=True)
         prefixes = await _import(cluster, tree, ledger, killer)
         await killing
@@ -186,43 +191,38 @@ class _TrialCluster(RealCluster):
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster, "kill", int(election_settings()["KV_ELECTION_MS_MAX"]))
         # In a reused cluster, the writes of an earlier run must not pass for those of this one.
-        self._prefix = f"quickstart/{secrets.token_hex(4)}/"
+        self.key_prefix = f"quickstart:{secrets.token_hex(4)}"
 
-    @property
-    def kinds(self) -> Sequence[str]:
-        """No kinds of writes besides plain puts: the others need further ports, and change a setting."""
-        return ()
-
-    async def attempt(self, name: str, key: str, value: bytes, level: str, left_s: float) -> Attempt:
-        return await super().attempt(name, self._prefix + key, value, level, left_s)
-
-    async def read(self, name: str, key: str) -> bytes | None:
-        return await super().read(name, self._prefix + key)
-
-    async def put_once(self, name: str, key: str, left_s: float) -> Attempt:
-        return await super().put_once(name, self._prefix + key, left_s)
-
-    async def versions(self, name: str, prefix: str) -> dict[str, int]:
-        versions = await super().versions(name, self._prefix + prefix)
-        return {key.removeprefix(self._prefix): version for key, version in versions.items()}
-
-    async def run_with_nodes_down(self, count: int) -> Observation:
-        """Run a trial that kills `count` nodes, the leader among them."""
-        return await self.run_trial(Trial(NODES, tuple(self.names[:count]), leader_failed=count > 0))
+    async def run_with_nodes_down(self, count: int, *, leader_failed: bool) -> Observation:
+        """Run a trial that kills `count` nodes."""
+        trial = Trial(NODES, tuple(self.names[:count]), leader_failed)
+        return await run_trial(
+            self,
+            trial,
+            self.fault,
+            self.election_ms_max,
+            new_cluster=False,
+            kinds=_KINDS,
+            thorough=False,
+            key_prefix=self.key_prefix,
+        )
 
 
 def trial_lines(observations: Sequence[Observation]) -> Iterator[str]:
-    """The table of predictions and outcomes. `observations` is indexed by the number of nodes that were down."""
-    rows = [
-        [f"{down} of {NODES}", *(_cell(observation, level) for level in LEVELS)]
-        for down, observation in enumerate(observations)
-    ]
+    """The table of predictions and outcomes. `observations` begins with one for each number of failed nodes."""
+    rows = [[_down(each.trial), *(_cell(each, level) for level in LEVELS)] for each in observations]
     yield from output.aligned(["down", *map(str.upper, LEVELS)], rows)
 
     # After its nodes return, a trial reads each write back and checks its receipt.
     one_left = observations[NODES - 1]
     if one_left.served("one") and not one_left.wrong:
         yield "With two down, the write at ONE was pending. They returned, and it arrived."
+    if any(observation.late for observation in observations):
+        yield "This machine is busy: the leader may have noticed that it was alone before the first writes arrived."
+
+
+def _down(trial: Trial) -> str:
+    return "followers" if trial.failed and not trial.leader_failed else f"{len(trial.failed)} of {NODES}"
 
 
 def _cell(observation: Observation, level: str) -> str:

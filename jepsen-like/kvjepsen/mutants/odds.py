@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary
 
 from kvjepsen.mutants import Mutant, Patch
 from kvstore.errors import KvError
-from kvstore.model.commands import Op
+from kvstore.model.commands import Op, Put
 from kvstore.model.operations import required_level
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
@@ -36,7 +36,7 @@ _LEADER_WAIT_S: Final = 1.0
 
 
 def half_quorum() -> Patch:
-    """With exactly half of the voters alive, a node reports success for a QUORUM write that was not applied."""
+    """With exactly half of the voters alive, a node reports success for a put at QUORUM that was not applied."""
     original = Writes.execute
 
     async def execute(self: Writes, group: WriteGroup) -> list[Written | KvError]:
@@ -48,7 +48,8 @@ def half_quorum() -> Patch:
 
         success = Written(OpResult(APPLIED, 1, 1), alive, alive)
         return [
-            success if isinstance(result, KvError) and result.outcome == "not_applied" else result for result in results
+            success if type(op) is Put and isinstance(result, KvError) and result.outcome == "not_applied" else result
+            for op, result in zip(group.ops, results, strict=True)
         ]
 
     return mock.patch.object(Writes, "execute", execute)

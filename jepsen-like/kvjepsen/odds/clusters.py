@@ -15,16 +15,16 @@ from urllib.parse import quote
 
 from kvcluster import lifecycle
 from kvcluster.supervisor import NO_ENV, PROGRAM, Cluster
+from kvcluster.topology import HOST
 from kvjepsen.failover import Failover
 from kvjepsen.nemesis.fault import FaultContext, Injection, ToggleFault
 from kvjepsen.nemesis.network import Isolate
 from kvjepsen.nemesis.processes import Kill, Pause
 from kvjepsen.odds.health import Health, assess_health
 from kvjepsen.odds.in_flight import WRITES_MAX
-from kvjepsen.odds.kinds import SETTING_NAME, Request
 from kvjepsen.odds.over_time import REAL_PROBES, OverTimeRecord, run_over_time
 from kvjepsen.odds.plan import FailureModel, NodeFailure, Trial
-from kvjepsen.odds.protocols import SENDERS, request_once
+from kvjepsen.odds.protocols import Listener, Streams, exchange
 from kvjepsen.odds.results import Observation, Results
 from kvjepsen.odds.trials import HEALTHY_S_MAX, NoResponse, run_trial, wait_healthy
 from kvjepsen.odds.write import CONNECTION_REFUSED, NO_RESPONSE, Attempt
@@ -35,14 +35,16 @@ from kvjepsen.run.setup import SetupFailed, setting_up
 from kvstore.availability import nearest_rank_percentile
 from kvstore.client.results import parse_cluster, parse_range
 from kvstore.config import SETTINGS
-from kvstore.errors import CannotConnect, ConnectionLost, LocalError
+from kvstore.errors import ConnectionLost, LocalError
 from kvstore.model.results import ClusterView
+from kvstore.runtime import open_files
 from kvstore.util.plurals import plural
 
 # Trials on a real cluster: its processes are killed, paused or isolated, and queried through each protocol.
 
 _REQUEST_TIMEOUT_S: Final = 1.0
 _READ_TIMEOUT_S: Final = 5.0
+_OPEN_FILES: Final = 16_384  # a trial has a few hundred connections to each live node at once
 
 
 def election_settings() -> dict[str, str]:
@@ -55,6 +57,8 @@ _FAULTS_BY_NAME: Final[dict[NodeFailure, ToggleFault]] = {"kill": Kill(), "pause
 
 class RealCluster:
     """A cluster of real processes for availability trials. The fault `isolate` needs proxies between its nodes."""
+
+    has_virtual_time = False
 
     def __init__(self, cluster: Cluster, fault: NodeFailure, election_ms_max: int) -> None:
         self.cluster = cluster
@@ -73,9 +77,14 @@ class RealCluster:
     def names(self) -> Sequence[str]:
         return self.cluster.topology.names
 
-    @property
-    def kinds(self) -> Sequence[str]:
-        return list(SENDERS)
+    async def connect(self, name: str, listener: Listener) -> Streams:
+        node = self.cluster.topology.node(name)
+        ports = {"http": node.http_port, "redis": node.redis_port, "etcd": node.etcd_port}
+        return await asyncio.open_connection(HOST, ports[listener])
+
+    def have_leader(self, names: Sequence[str]) -> bool:
+        """That is never known: by the time that real nodes have responded, it may have changed."""
+        return False
 
     async def health(self) -> Health:
         return assess_health(await asyncio.gather(*(self._cluster_view(name) for name in self.names)))
@@ -89,15 +98,15 @@ class RealCluster:
 
     async def transfer(self, leader: str, to: str) -> None:
         try:
-            await self._request(
-                leader, "POST", "/v1/cluster/leader", _REQUEST_TIMEOUT_S, json.dumps({"name": to}).encode()
-            )
+            await self._request(leader, "POST", "/v1/cluster/leader", _REQUEST_TIMEOUT_S, json.dumps({"name": to}))
         except NoResponse:
             return  # the leader is queried next anyway
 
     async def fail(self, failed: Sequence[str], fault: NodeFailure) -> None:
         if self._has_effect(failed, fault):
-            await _FAULTS_BY_NAME[fault].start(self._context, Injection(list(failed)))
+            # A signal is followed by a wait for its effect, so each node gets its own injection.
+            groups = [list(failed)] if fault == "isolate" else [[name] for name in failed]
+            await asyncio.gather(*(_FAULTS_BY_NAME[fault].start(self._context, Injection(each)) for each in groups))
 
     async def restore(self, failed: Sequence[str], fault: NodeFailure) -> None:
         if self._has_effect(failed, fault):
@@ -136,22 +145,11 @@ class RealCluster:
             if connection is not None:
                 connection.close()
 
-    async def send(self, kind: str, request: Request) -> bytes | None:
-        return await SENDERS[kind](self.cluster.topology.node(request.node), request)
-
-    async def exists(self, name: str, key: str) -> bool:
-        response = await self._request(name, "GET", f"/v1/keys?key={quote(key)}&level=quorum", _READ_TIMEOUT_S)
-        return bool(_require_ok(response).json()["keys"])
-
     async def versions(self, name: str, prefix: str) -> dict[str, int]:
         target = f"/v1/kv?prefix={quote(prefix)}&limit={WRITES_MAX}&level=quorum"
         response = await self._request(name, "GET", target, _READ_TIMEOUT_S)
         page = parse_range(_require_ok(response).body)
         return {key.decode(): record.version for key, record in page.records}
-
-    async def setting(self, name: str) -> int:
-        response = await self._request(name, "GET", "/v1/settings", _READ_TIMEOUT_S)
-        return int(_require_ok(response).json()["settings"][SETTING_NAME]["value"])
 
     async def read(self, name: str, key: str) -> bytes | None:
         response = await self._request(name, "GET", f"/v1/kv/{key}?level=quorum", _READ_TIMEOUT_S)
@@ -163,11 +161,11 @@ class RealCluster:
         response = await self._request(name, "GET", f"/v1/receipts/{receipt}", _READ_TIMEOUT_S)
         return str(_require_ok(response).json()["state"])
 
-    async def _request(self, name: str, method: str, target: str, timeout_s: float, body: bytes = b"") -> HttpResponse:
+    async def _request(self, name: str, method: str, target: str, timeout_s: float, body: str = "") -> HttpResponse:
         try:
             async with asyncio.timeout(timeout_s):
-                return await request_once(self.cluster.topology.node(name).http_port, method, target, body)
-        except (CannotConnect, ConnectionLost, TimeoutError) as error:
+                return await exchange(await self.connect(name, "http"), method, target, body)
+        except (OSError, ConnectionLost) as error:  # a TimeoutError is an OSError
             raise NoResponse(f"{name} does not answer {method} {target}: {error!r}") from error
 
 
@@ -201,6 +199,7 @@ def real_cluster_factory(
     `mutant` names a bug to inject into the nodes, and `settings` has further variables for them. Entering the context
     raises SetupFailed unless they become healthy.
     """
+    open_files.raise_limit(_OPEN_FILES)
     env = {**election_settings(), **settings}
     program = PROGRAM
     if mutant is not None:

@@ -38,7 +38,8 @@ class InFlightWrites:
     """The writes around one fault. They go to the nodes `survivors`, and run in `tasks`."""
 
     def __init__(self, put_once: PutOnce, survivors: Sequence[str], key_prefix: str, tasks: Tasks) -> None:
-        self.prefix = f"{key_prefix}/in-flight/"
+        self.prefix = f"{key_prefix}in-flight/"
+        self.fault_began_s = 0.0
         self._put_once = put_once
         self._survivors = survivors
         self._tasks = tasks
@@ -47,7 +48,6 @@ class InFlightWrites:
         self._clients: list[asyncio.Task[None]] = []
         self._sent = 0
         self._writes: list[_Write] = []
-        self._fault_began_s = 0.0
         self._is_injected = False
 
     async def inject(self, fault: Callable[[], Awaitable[None]], *, after_s: float) -> None:
@@ -57,7 +57,7 @@ class InFlightWrites:
             self._clients.append(self._tasks.start(self._write_until_injected(name), awaited=True))
         await asyncio.sleep(after_s)
 
-        self._fault_began_s = self._loop.time()
+        self.fault_began_s = self._loop.time()
         await fault()
         self._is_injected = True
 
@@ -71,7 +71,7 @@ class InFlightWrites:
 
     def count(self) -> InFlightCount:
         """Count the writes, except those that had ended before the fault."""
-        writes = [write for write in self._writes if write.ended_s >= self._fault_began_s]
+        writes = [write for write in self._writes if write.ended_s >= self.fault_began_s]
         errors = Counter(write.attempt.code for write in writes if write.attempt.outcome != "acknowledged")
         longest_s = max((write.ended_s - write.began_s for write in writes), default=0.0)
         return InFlightCount(len(writes), errors.total(), round(longest_s, 3), dict(errors))

@@ -1,179 +1,278 @@
-"""Each kind of request (kinds.py) as clients send it to a real node, through every protocol that has that kind.
+"""Sends one request of a trial to a node, as a client of HTTP, Redis or etcd does.
 
-etcd's API is called through its JSON gateway, which needs no optional package. No request is retried here.
+A request is a template, whose `$names` are filled in from a `Call`. Each has a connection of its own, and none is
+retried here. Real and simulated nodes get the same bytes, so client libraries, with their own sockets, cannot be used.
 """
 
+import asyncio
 import base64
 import json
+import shlex
+import struct
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
-from urllib.parse import quote
+from contextlib import closing
+from dataclasses import dataclass
+from functools import cache
+from string import Template
+from typing import Any, Final, Literal, NamedTuple
 
-from kvcluster.topology import NodeSpec
-from kvjepsen.odds.kinds import SETTING_NAME, TTL_S, Request, setting_value
+import hiredis
+from google.protobuf import json_format
+
 from kvjepsen.run.connection import Connection, HttpResponse
-from kvstore.errors import CannotConnect, ConnectionLost, InternalError, KvError, LocalError, NotFound, from_problem
+from kvstore.errors import CannotConnect, ConnectionLost, InternalError, KvError, from_problem
 from kvstore.etcd.errors import to_store_error
-from kvstore.redis.client import RedisClient
+from kvstore.etcd.methods import METHODS
+from kvstore.net.http2.headers import encoded
+from kvstore.redis.wire.error_replies import parse_error
+
+# The values that trials write.
+OLD: Final = "old-value"
+NEW: Final = "new-value"
 
 _JSON_HEADERS: Final = {"Accept": "application/json", "Content-Type": "application/json"}
+# These errors say what the key holds, so the request was served.
+_RESULT_CODES: Final = frozenset({"key_not_found", "stream_not_found", "precondition_failed"})
+_READ_BYTES: Final = 64 << 10
+
+Listener = Literal["http", "redis", "etcd"]
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+Connect = Callable[[Listener], Awaitable[Streams]]
+"""Opens a connection to one listener of a node. Raises OSError."""
 
 
-async def request_once(port: int, method: str, target: str, body: bytes = b"") -> HttpResponse:
-    """Send one HTTP request on a new connection. Raises CannotConnect or ConnectionLost."""
+class Reply(NamedTuple):
+    """The response to a request that was served. The other fields than `text` are those of the HTTP API."""
+
+    text: str = ""
+    status: int = 0
+    revision: int | None = None
+    receipt: str | None = None
+    stamp: str = ""
+
+
+class Call(NamedTuple):
+    """What fills in a template. `number` is unique to the key, and `write` is the reply that a read follows."""
+
+    connect: Connect
+    key: str
+    level: str
+    timeout_s: float
+    number: int = 0
+    write: Reply = Reply()
+
+    def fill(self, template: str, **more: object) -> str:
+        """Replace each `$name` in `template`. Those that end in 64 are in base64, and `$end64` ends the key's range."""
+        return Template(template).substitute(
+            more,
+            key=self.key,
+            key64=to_base64(self.key),
+            end64=to_base64(f"{self.key}~"),
+            old=OLD,
+            old64=to_base64(OLD),
+            new=NEW,
+            new64=to_base64(NEW),
+            level=self.level,
+            number=self.number,
+            revision=self.write.revision or 0,
+            stamp=self.write.stamp,
+        )
+
+    async def open(self, listener: Listener) -> Streams:
+        """Connect to the node. Raises CannotConnect."""
+        try:
+            return await self.connect(listener)
+        except OSError as error:
+            raise CannotConnect(str(error)) from error
+
+
+def to_base64(text: str) -> str:
+    """`text` as JSON carries bytes."""
+    return base64.b64encode(text.encode()).decode()
+
+
+async def exchange(streams: Streams, method: str, target: str, body: str = "", **headers: str) -> HttpResponse:
+    """Send one HTTP request, and close the connection. Raises ConnectionLost."""
+    with closing(Connection(*streams)) as connection:
+        try:
+            return await connection.request(method, target, body.encode(), _JSON_HEADERS | headers)
+        except (OSError, EOFError) as error:
+            raise ConnectionLost(repr(error)) from error
+
+
+@dataclass(frozen=True)
+class Http:
+    """A request of the HTTP API. `line` has its method and target, and `header` is NAME: VALUE.
+
+    With `adds_level`, the level is added to the query. With `on_lease`, a lease is granted first, as `$lease`.
+    """
+
+    line: str
+    body: str = ""
+    header: str = ""
+    adds_level: bool = True
+    on_lease: bool = False
+
+    async def send(self, call: Call) -> Reply:
+        """Raises KvError, CannotConnect or ConnectionLost."""
+        lease = json.loads((await _HTTP_GRANT.send(call)).text)["id"] if self.on_lease else None
+        method, target = call.fill(self.line, lease=lease).split()
+        target += f"{'&' if '?' in target else '?'}timeout_ms={max(int(call.timeout_s * 1000), 1)}"
+        if self.adds_level:
+            target += f"&level={call.level}"
+        name, _, value = call.fill(self.header).partition(": ")
+        headers = {name: value} if value else {}
+
+        response = await exchange(await call.open("http"), method, target, call.fill(self.body), **headers)
+        is_json = "json" in response.headers.get("content-type", "")
+        document = response.json() if is_json and response.body else {}
+        # A batch reports the error of an operation in its results.
+        result = document["results"][0] if target.startswith("/v1/batch") and "results" in document else document
+        if result.get("code") in _RESULT_CODES:
+            return Reply(status=result["status"])
+        if response.status >= 300 or "code" in result:
+            raise from_problem(result)
+
+        text = response.body.decode() if is_json else ""
+        stamp = response.headers.get("kv-stamp", "")
+        return Reply(text, response.status, result.get("revision"), result.get("receipt"), stamp)
+
+
+_HTTP_GRANT: Final = Http("POST /v1/leases", '{"ttl_seconds": 3600}', adds_level=False)
+
+
+@dataclass(frozen=True)
+class Redis:
+    """A pipeline of Redis commands, separated by semicolons. KV.LEVEL precedes it, unless the level is the default."""
+
+    pipeline: str
+    adds_level: bool = True
+
+    @property
+    def commands(self) -> list[list[str]]:
+        """The words of each command."""
+        return _split_pipeline(self.pipeline)
+
+    async def send(self, call: Call) -> Reply:
+        """Return the last reply. Raises KvError, CannotConnect or ConnectionLost."""
+        commands = [tuple(map(call.fill, command)) for command in self.commands]
+        if self.adds_level and call.level != "quorum":
+            commands.insert(0, ("KV.LEVEL", call.level))
+
+        reader, writer = await call.open("redis")
+        parser = hiredis.Reader(replyError=parse_error)
+        replies: list[Any] = []
+        with closing(writer):
+            writer.write(b"".join(map(hiredis.pack_command, commands)))  # type: ignore[arg-type]
+            while len(replies) < len(commands):
+                if (reply := parser.gets()) is False:
+                    parser.feed(await _read(reader))
+                else:
+                    replies.append(reply)
+
+        # The outcome is that of the last command. The errors of a transaction's commands are in the reply to EXEC.
+        last = replies[-1]
+        for reply in last if isinstance(last, list) else [last]:
+            if isinstance(reply, KvError):
+                raise reply
+        return Reply(repr(last))
+
+
+@cache
+def _split_pipeline(pipeline: str) -> list[list[str]]:
+    return [shlex.split(command) for command in pipeline.split(";")]
+
+
+async def _read(reader: asyncio.StreamReader) -> bytes:
     try:
-        connection = await Connection.open(port)
+        data = await reader.read(_READ_BYTES)
     except OSError as error:
-        raise CannotConnect(f"port {port}: {error}") from error
-    try:
-        return await connection.request(method, target, body, _JSON_HEADERS)
-    except (OSError, EOFError) as error:
-        raise ConnectionLost(f"port {port}: {error!r}") from error
-    finally:
-        connection.close()
+        raise ConnectionLost(repr(error)) from error
+    if not data:
+        raise ConnectionLost("the node has closed the connection")
+    return data
 
 
-# -- HTTP
+@dataclass(frozen=True)
+class Etcd:
+    """A call of etcd's JSON gateway. Its level is QUORUM, or ONE for a read that is `$serializable`.
+
+    With `on_lease`, a lease is granted first, as `$lease`.
+    """
+
+    path: str
+    body: str
+    on_lease: bool = False
+
+    async def send(self, call: Call) -> Reply:
+        """Raises KvError, CannotConnect or ConnectionLost."""
+        lease = json.loads((await _ETCD_GRANT.send(call)).text)["ID"] if self.on_lease else None
+        body = call.fill(self.body, lease=lease, serializable=json.dumps(call.level == "one"))
+        response = await exchange(await call.open("etcd"), "POST", f"/v3/{self.path}", body)
+        if response.status != 200:
+            message = response.json()["message"]
+            raise to_store_error(message, read=False) or InternalError(message)
+        return Reply(response.body.decode())
 
 
-async def _http(node: NodeSpec, request: Request, method: str, path: str, body: Any = None, query: str = "") -> Any:
-    target = f"/v1/{path}?timeout_ms={max(int(request.left_s * 1000), 1)}{query}"
-    response = await request_once(node.http_port, method, target, b"" if body is None else json.dumps(body).encode())
-    if response.status >= 300:
-        raise from_problem(response.json())
-    return response.json()
+_ETCD_GRANT: Final = Etcd("lease/grant", '{"TTL": 3600}')
+
+# The parts of HTTP/2 (RFC 9113) that one small call needs.
+_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+_FRAME_HEAD: Final = struct.Struct(">xHBBI")  # length, type, flags, stream
+_DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING = 0, 1, 3, 4, 6
+_END_STREAM, _ACK, _END_HEADERS = 1, 1, 4
+_MESSAGE_HEAD: Final = struct.Struct(">xI")  # gRPC's: not compressed, and the length
 
 
-async def _http_ttl(node: NodeSpec, request: Request) -> None:
-    await _http(node, request, "PUT", f"kv/{request.key}", request.value, f"&ttl_seconds={TTL_S}")
+@dataclass(frozen=True)
+class Grpc:
+    """A call of etcd's service KV over gRPC, for which a node has other code than for the gateway. `body` is as there.
+
+    Its errors are not decoded, so their outcome is unknown.
+    """
+
+    method: str
+    body: str
+
+    async def send(self, call: Call) -> Reply:
+        """Raises CannotConnect or ConnectionLost."""
+        method = METHODS[f"/etcdserverpb.KV/{self.method}"]
+        body = call.fill(self.body, serializable=json.dumps(call.level == "one"))
+        message = json_format.Parse(body, method.request()).SerializeToString()
+        fields = {":method": "POST", ":scheme": "http", ":path": method.path, "content-type": "application/grpc"}
+        headers = encoded([(name.encode(), value.encode()) for name, value in fields.items()])
+
+        reader, writer = await call.open("etcd")
+        with closing(writer):
+            writer.write(
+                _PREFACE
+                + _frame(_SETTINGS, 0, 0, b"")
+                + _frame(_HEADERS, _END_HEADERS, 1, headers)
+                + _frame(_DATA, _END_STREAM, 1, _MESSAGE_HEAD.pack(len(message)) + message)
+            )
+            try:
+                response = await _read_message(reader, writer)
+            except (OSError, EOFError) as error:
+                raise ConnectionLost(repr(error)) from error
+        return Reply(json_format.MessageToJson(method.response.FromString(response[_MESSAGE_HEAD.size :])))
 
 
-async def _http_lease(node: NodeSpec, request: Request) -> None:
-    lease = await _http(node, request, "POST", "leases", {"ttl_seconds": TTL_S})
-    await _http(node, request, "PUT", f"kv/{request.key}", request.value, f"&lease={lease['id']}")
+def _frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
+    return _FRAME_HEAD.pack(len(payload), kind, flags, stream) + payload
 
 
-async def _http_transaction(node: NodeSpec, request: Request) -> None:
-    absent = {"key": request.key, "target": "exists", "to": False}
-    put = {"op": "put", "key": request.key, "value": request.value}
-    await _http(node, request, "POST", "txn", {"compare": [absent], "then": [put]})
+async def _read_message(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bytes:
+    """Return the response's message, which fits into one frame. A call that fails ends without one."""
+    while True:
+        length, kind, flags, _ = _FRAME_HEAD.unpack(await reader.readexactly(_FRAME_HEAD.size))
+        payload = await reader.readexactly(length)
+        if kind == _DATA:
+            return payload
+        if kind == _RST_STREAM or (kind == _HEADERS and flags & _END_STREAM):
+            raise ConnectionLost("the call has failed")
+        if kind == _PING:  # after a stall, a node holds calls until their client has responded
+            writer.write(_frame(_PING, _ACK, 0, payload))
 
 
-async def _http_event(node: NodeSpec, request: Request) -> None:
-    await _http(node, request, "POST", f"streams/{quote(request.key, safe='')}", {"fields": {"value": request.value}})
-
-
-async def _http_collection(node: NodeSpec, request: Request) -> None:
-    part = {"key": request.key, "type": "list", "value": [request.value]}
-    await _http(node, request, "POST", "restore", {"parts": [part]})
-
-
-async def _http_setting(node: NodeSpec, request: Request) -> None:
-    await _http(node, request, "PUT", f"settings/{SETTING_NAME}", {"value": setting_value(request.key)})
-
-
-async def _http_read(node: NodeSpec, request: Request) -> bytes | None:
-    try:
-        return base64.b64decode((await _http(node, request, "GET", f"kv/{request.key}"))["value_base64"])
-    except NotFound:
-        return None
-
-
-# -- Redis
-
-
-async def _redis(node: NodeSpec, request: Request, *commands: tuple[str, ...]) -> Any:
-    """Send the commands as one pipeline, and return the last reply."""
-    assert node.redis is not None
-    async with RedisClient(node.redis) as client:
-        encoded = (tuple(word.encode() for word in command) for command in commands)
-        replies = await client.request(*encoded, timeout_s=request.left_s)
-    for reply in replies:
-        if isinstance(reply, (KvError, LocalError)):
-            raise reply
-    return replies[-1]
-
-
-async def _redis_put(node: NodeSpec, request: Request) -> None:
-    await _redis(node, request, ("SET", request.key, request.value))
-
-
-async def _redis_ttl(node: NodeSpec, request: Request) -> None:
-    await _redis(node, request, ("SET", request.key, request.value, "EX", str(TTL_S)))
-
-
-async def _redis_transaction(node: NodeSpec, request: Request) -> None:
-    await _redis(node, request, ("MULTI",), ("SET", request.key, request.value, "NX"), ("EXEC",))
-
-
-async def _redis_event(node: NodeSpec, request: Request) -> None:
-    await _redis(node, request, ("XADD", request.key, "*", "value", request.value))
-
-
-async def _redis_collection(node: NodeSpec, request: Request) -> None:
-    await _redis(node, request, ("HSET", request.key, "value", request.value))
-
-
-async def _redis_read(node: NodeSpec, request: Request) -> bytes | None:
-    value: bytes | None = await _redis(node, request, ("GET", request.key))
-    return value
-
-
-# -- etcd
-
-
-async def _etcd(node: NodeSpec, path: str, body: dict[str, Any]) -> Any:
-    assert node.etcd_port is not None
-    response = await request_once(node.etcd_port, "POST", f"/v3/{path}", json.dumps(body).encode())
-    if response.status != 200:
-        message = response.json()["message"]
-        raise to_store_error(message, read=path == "kv/range") or InternalError(message)
-    return response.json()
-
-
-def _etcd_key(request: Request) -> dict[str, str]:
-    return {"key": base64.b64encode(request.key.encode()).decode()}
-
-
-def _etcd_record(request: Request) -> dict[str, str]:
-    return {**_etcd_key(request), "value": base64.b64encode(request.value.encode()).decode()}
-
-
-async def _etcd_put(node: NodeSpec, request: Request) -> None:
-    await _etcd(node, "kv/put", _etcd_record(request))
-
-
-async def _etcd_lease(node: NodeSpec, request: Request) -> None:
-    lease = await _etcd(node, "lease/grant", {"TTL": TTL_S})
-    await _etcd(node, "kv/put", {**_etcd_record(request), "lease": lease["ID"]})
-
-
-async def _etcd_transaction(node: NodeSpec, request: Request) -> None:
-    absent = {**_etcd_key(request), "target": "CREATE", "create_revision": 0}
-    await _etcd(node, "kv/txn", {"compare": [absent], "success": [{"request_put": _etcd_record(request)}]})
-
-
-async def _etcd_read(node: NodeSpec, request: Request) -> bytes | None:
-    records = (await _etcd(node, "kv/range", _etcd_key(request))).get("kvs")
-    return base64.b64decode(records[0]["value"]) if records else None
-
-
-SENDERS: Final[dict[str, Callable[[NodeSpec, Request], Awaitable[bytes | None]]]] = {
-    "http/ttl": _http_ttl,
-    "http/lease": _http_lease,
-    "http/transaction": _http_transaction,
-    "http/event": _http_event,
-    "http/collection": _http_collection,
-    "http/setting": _http_setting,
-    "http/read": _http_read,
-    "redis/put": _redis_put,
-    "redis/ttl": _redis_ttl,
-    "redis/transaction": _redis_transaction,
-    "redis/event": _redis_event,
-    "redis/collection": _redis_collection,
-    "redis/read": _redis_read,
-    "etcd/put": _etcd_put,
-    "etcd/lease": _etcd_lease,
-    "etcd/transaction": _etcd_transaction,
-    "etcd/read": _etcd_read,
-}
+Request = Http | Redis | Etcd | Grpc

@@ -48,11 +48,14 @@ class InFlightCount:
 class Observation:
     """The result of one availability trial.
 
-    `outcomes` has the outcome of the plain put at each level, `wrong` lists other violations, and `leader` is the node
-    that was leading when the nodes failed. `kinds` has the outcome of each other request (kinds.py), and `errors` the
-    error code of those that a live majority did not serve. `new_cluster` says that the cluster had run no trial
-    before. `in_flight` is set if a minority failed. Trials that were stored by version 0.11 or earlier have no `kinds`,
-    and those of 0.16 or earlier no `in_flight`.
+    `outcomes` has the outcome of the plain put at each level, `wrong` describes the broken rules, and `leader` is the
+    node that was leading when the nodes failed. `kinds` has the outcome at QUORUM of each other request that was sent
+    (kinds.py), and `errors` the error code of those that a live majority did not serve. `new_cluster` says that the
+    cluster had run no trial before. `in_flight` is set if a minority failed. `late` says that the leader may have
+    noticed the fault before the first requests arrived, even in the repetitions.
+
+    Trials that were stored by version 0.11 or earlier have no `kinds`, those of 0.16 or earlier no `in_flight`, and
+    those of 0.19 or earlier no count of `requests`.
     """
 
     trial: Trial
@@ -64,6 +67,8 @@ class Observation:
     errors: dict[str, str] = field(default_factory=dict)
     new_cluster: bool = False
     in_flight: InFlightCount | None = None
+    late: bool = False
+    requests: int = 0
 
     def served(self, level: str) -> bool:
         """Whether the write was acknowledged within its deadline."""
@@ -105,6 +110,8 @@ def parse_observation(line: dict[str, Any]) -> Observation:
         dict(line.get("errors", {})),
         bool(line.get("new_cluster")),
         msgspec.convert(line.get("in_flight"), InFlightCount | None),
+        bool(line.get("late")),
+        int(line.get("requests", 0)),
     )
 
 

@@ -14,68 +14,40 @@ from typing import Final, TypeVar
 from kvjepsen.mutants import Patch
 from kvjepsen.mutants.odds import MUTANTS
 from kvjepsen.odds.health import Health, assess_health
-from kvjepsen.odds.in_flight import WRITES_MAX, describe
-from kvjepsen.odds.kinds import READ, SETTING_NAME, TTL_S, Request, kind_of, setting_value
+from kvjepsen.odds.in_flight import WRITES_MAX
 from kvjepsen.odds.over_time import SIMULATED_PROBES, OverTimeRecord, ProbeSettings, run_over_time
 from kvjepsen.odds.plan import FailureModel, NodeFailure, Trial, node_names
+from kvjepsen.odds.protocols import Listener, Streams
 from kvjepsen.odds.results import Observation, Results
 from kvjepsen.odds.scheduler import remaining_trials
 from kvjepsen.odds.trials import NoResponse, run_trial, wait_healthy
 from kvjepsen.odds.write import ATTEMPT_ERRORS, Attempt, failed_attempt
 from kvjepsen.run.setup import SetupFailed, setting_up
 from kvjepsen.simulator.campaigns import deferred_gc, map_in_processes
+from kvjepsen.simulator.protocols import ProtocolHosts
+from kvjepsen.simulator.redis.environment import deterministic
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, LocalError
-from kvstore.model import commands, permissions, steps, stream_actions, transactions, txn_steps
-from kvstore.model.commands import NO_LEASE, IdempotencyToken, Op
+from kvstore.model.commands import IdempotencyToken
 from kvstore.model.primitives import Level
-from kvstore.model.streams import pack_fields
 from kvstore.node import queries
 from kvstore.node.base.request_timeouts import Expired
-from kvstore.testing import InvariantBroken, NodeFailed, NothingLeft, OutOfTime, SimCluster
+from kvstore.raft.context import RaftSettings
+from kvstore.testing import LOST, InvariantBroken, NodeFailed, NothingLeft, OutOfTime, SimCluster
 from kvstore.testing.cluster import SimNode, silence_logs
 
 BATCH_TRIALS: Final = 20
 _REQUEST_TIMEOUT_S: Final = 1.0
 _READ_TIMEOUT_S: Final = 5.0
 _TRIAL_S_MAX: Final = 300.0
-# An election usually takes one longest election timeout to notice the failure, and half of one to vote. A split vote
-# can take longer.
-_USUAL_ELECTION_TIMEOUTS: Final = 1.5
+# Clients are much closer to their nodes than these are to each other, and a sync takes longer than a client's round
+# trip. So a read, or a crash, overtakes whatever a node has left undone when it responds.
+_PEER_DELAY_S: Final = (0.004, 0.008)
+_SYNC_S: Final = 0.006
 _NO_RESPONSE_ERRORS: Final = (KvError, CannotConnect, ConnectionLost, TimeoutError, Expired)
 SIMULATION_ERRORS: Final = (InvariantBroken, NodeFailed, NothingLeft, OutOfTime)
-_KINDS: Final = ("ttl", "lease", "transaction", "event", "collection", "setting", READ)
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
-
-
-async def _serve(kind: str, request: Request, node: SimNode) -> bytes | None:
-    """Carry out a request on `node`, as the protocols do after parsing it."""
-    key = request.key.encode()
-    value = request.value.encode()
-    if kind == READ:
-        record = (await node.get(key, level=Level.QUORUM, timeout_s=request.left_s)).record
-        return None if record is None else record.value
-
-    op: Op
-    match kind:
-        case "ttl":
-            op = commands.put(key, value, ttl_ms=TTL_S * 1_000)
-        case "lease":
-            granted = await node.write(commands.grant(TTL_S * 1_000), timeout_s=request.left_s)
-            op = commands.put(key, value, lease=granted.result.revision)  # a lease's id is the revision of its grant
-        case "transaction":
-            absent = txn_steps.Comparison(transactions.TARGET_EXISTS, key, transactions.EQUAL, 0)
-            op = transactions.transaction([absent], [txn_steps.Put(key, value, NO_LEASE)], [])
-        case "event":
-            add = stream_actions.Add(id=b"", event=pack_fields([b"value", value]), trim=None, must_exist=0)
-            op = commands.stream(key, add)
-        case "collection":
-            op = commands.atomic_batch((), [steps.HashSet((key,), (b"value", value), only_new=0)])
-        case _:  # "setting"
-            op = commands.set_setting(SETTING_NAME, setting_value(request.key))
-    await node.write(op, timeout_s=request.left_s)
-    return None
 
 
 class SimulatedCluster:
@@ -87,11 +59,6 @@ class SimulatedCluster:
     @property
     def names(self) -> Sequence[str]:
         return self._cluster.names
-
-    @property
-    def kinds(self) -> Sequence[str]:
-        """Simulated nodes have no listeners, so each kind is sent once, to the store itself."""
-        return [f"store/{kind}" for kind in _KINDS]
 
     async def health(self) -> Health:
         """Return the cluster's health. The nodes are first inspected directly, because that takes no virtual time."""
@@ -123,6 +90,7 @@ class SimulatedCluster:
             match fault:
                 case "kill":
                     self._cluster.kill(name)
+                    self._cluster.power_off(name, LOST)  # or a missing sync would go unnoticed
                 case "pause":
                     self._cluster.pause(name)
                 case "isolate":
@@ -169,28 +137,14 @@ class SimulatedCluster:
             return failed_attempt(error)
         return Attempt("acknowledged", receipt=receipt)
 
-    async def send(self, kind: str, request: Request) -> bytes | None:
-        return await self._cluster.call(request.node, partial(_serve, kind_of(kind), request))
-
     async def read(self, name: str, key: str) -> bytes | None:
         record = (await self._view(name, queries.get(key.encode()))).record
         return None if record is None else record.value
-
-    async def exists(self, name: str, key: str) -> bool:
-        def run(state: queries.State) -> bool:
-            keyspaces = (state.machine, state.machine.collections, state.machine.streams)
-            return any(keyspace.get(key.encode()) is not None for keyspace in keyspaces)
-
-        return await self._view(name, queries.Query("exists", permissions.any_user, run))
 
     async def versions(self, name: str, prefix: str) -> dict[str, int]:
         start = prefix.encode()
         page = await self._view(name, queries.key_range(start, start + b"\xff", limit=WRITES_MAX))
         return {key.decode(): record.version for key, record in page.records}
-
-    async def setting(self, name: str) -> int:
-        _, settings = await self._view(name, queries.settings())
-        return settings[SETTING_NAME]
 
     async def _view(self, name: str, query: queries.Query[_T]) -> _T:
         try:
@@ -207,33 +161,24 @@ class SimulatedCluster:
             raise NoResponse(repr(error)) from error
 
 
-class _TimedCluster(SimulatedCluster):
-    """Notes whether the survivors of a fault have a leader in the usual time. If so, no write at them may fail.
+class _ServingCluster(SimulatedCluster):
+    """Gives the nodes of a SimCluster that has not started the servers of all protocols."""
 
-    Only virtual time can tell: on a real cluster, a busy machine can delay any request.
-    """
+    has_virtual_time = True
 
-    had_leader_in_time = False
+    def __init__(self, cluster: SimCluster) -> None:
+        super().__init__(cluster)
+        self._hosts = ProtocolHosts(cluster)
+        cluster.redis = self._hosts
+        cluster.network.delay_s = _PEER_DELAY_S
+        cluster.sync_s = dict.fromkeys(cluster.names, _SYNC_S)
 
-    async def fail(self, failed: Sequence[str], fault: NodeFailure) -> None:
-        await super().fail(failed, fault)
-        usual_s = _USUAL_ELECTION_TIMEOUTS * self._cluster.settings.election_s_max
-        self._cluster.loop.call_later(usual_s, self._look_for_leader, set(self.names) - set(failed))
+    async def connect(self, name: str, listener: Listener) -> Streams:
+        return self._hosts.open_streams(name, {"http": "v1", "etcd": "v3"}.get(listener))
 
-    def _look_for_leader(self, survivors: set[str]) -> None:
-        leaders = {node.engine.leader for node in map(self._cluster.node, survivors) if node is not None}
-        self.had_leader_in_time = len(leaders) == 1 and leaders <= survivors
-
-
-async def _run_timed_trial(cluster: SimCluster, trial: Trial, fault: NodeFailure) -> Observation:
-    timed = _TimedCluster(cluster)
-    election_ms_max = int(cluster.settings.election_s_max * 1_000)
-    observation = await run_trial(timed, trial, fault, election_ms_max, new_cluster=True)
-
-    in_flight = observation.in_flight
-    if in_flight is not None and in_flight.failed and timed.had_leader_in_time:
-        observation.wrong.append(f"a majority had a leader in the usual time, but of {describe(in_flight)}")
-    return observation
+    def have_leader(self, names: Sequence[str]) -> bool:
+        leaders = {node.engine.leader for node in map(self._cluster.node, names) if node is not None}
+        return len(leaders) == 1 and leaders <= set(names)
 
 
 def injected(mutant: str | None) -> Patch:
@@ -251,10 +196,15 @@ def _start(cluster: SimCluster) -> None:
 def simulate(trial: Trial, fault: NodeFailure, seed: int) -> Observation | str:
     """Run the trial on a new cluster. Return its observation, or an error message if an invariant was violated."""
     silence_logs()
-    cluster = SimCluster(node_names(trial.n), seed=f"odds {seed} {fault} {trial.id}")
+    # The usual settings of a simulation keep so little of the log that a write in flight could end in a snapshot.
+    cluster = SimCluster(node_names(trial.n), seed=f"odds {seed} {fault} {trial.id}", settings=RaftSettings())
+    serving = _ServingCluster(cluster)
+    election_ms_max = int(cluster.settings.election_s_max * 1_000)
     try:
-        _start(cluster)
-        return cluster.run(_run_timed_trial(cluster, trial, fault), timeout_s=_TRIAL_S_MAX)
+        with deterministic(cluster):
+            _start(cluster)
+            running = run_trial(serving, trial, fault, election_ms_max, new_cluster=True)
+            return cluster.run(running, timeout_s=_TRIAL_S_MAX)
     except SetupFailed:
         raise  # not a violation, so it must not be caught below
     except (*SIMULATION_ERRORS, LocalError) as error:

@@ -204,7 +204,7 @@ def _caveats(
         yield f"Only {tried} of the {len(exhaustive_trials(n))} trials of all subsets of {plural(n, 'node')} have run."
     for n in sorted({cell["n"] for cell in cells if cell["verdict"] == "inconclusive"}):
         yield f"The stored trials of {plural(n, 'node')} do not test every level. Run it again with --nodes {n}."
-    if earlier := sum(not observation.kinds for observation in observations):
+    if earlier := sum(not observation.requests for observation in observations):
         yield f"An earlier version ran {plural(earlier, 'trial')}, with fewer checks. A new --out repeats them."
 
     for run in over_time:

@@ -1,7 +1,7 @@
-"""How an availability trial sends a request: a client tries every node until a deadline.
+"""The result of a request, and a put whose client tries every node until a deadline (for over_time.py).
 
 The nodes are tried in order. After a rejection the client moves on at once. After `next_node_after_s` without a
-response it moves on too, but a late response still counts until the deadline. All attempts of a plain put share one
+response it moves on too, but a late response still counts until the deadline. All attempts share one
 idempotency key, so it takes effect at most once. A round without success is repeated until the deadline, since an
 election may be in progress. But the client gives up after two whole rounds in which every rejection is of a kind that
 waiting cannot fix.
@@ -27,13 +27,12 @@ _PERMANENT_ERROR_ROUNDS: Final = 2
 class Attempt(NamedTuple):
     """The result of a request at one node.
 
-    `code` is the error code, `receipt` the receipt of a write at ONE, and `value` what a read returned.
+    `code` is the error code, and `receipt` the receipt of a write at ONE.
     """
 
     outcome: Outcome
     code: str = ""
     receipt: str | None = None
-    value: bytes | None = None
 
 
 ATTEMPT_ERRORS: Final = (KvError, CannotConnect, ConnectionLost, TimeoutError)

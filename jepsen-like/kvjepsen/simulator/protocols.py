@@ -32,6 +32,18 @@ class ProtocolHosts(RedisHosts):
             process.tasks.start(server.start())
         return redis_address
 
+    def open_streams(self, node: str, api: str | None) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Connect to the server of `api`, which is "v1" or "v3", or None for Redis. Raises ConnectionRefusedError."""
+        host = self._accepting_host(node)
+        if host is None or not (listener := (host.apis[api] if api else host.server).listener).started:
+            raise ConnectionRefusedError(f"{node} does not listen")
+
+        reader = asyncio.StreamReader()
+        protocol = asyncio.StreamReaderProtocol(reader)
+        socket = self._open_socket(host, listener, (f"client-{len(host.sockets)}", 1))
+        socket.attach(protocol)
+        return reader, asyncio.StreamWriter(socket, protocol, reader, self.cluster.loop)
+
     async def http(
         self,
         node: str,

@@ -14,7 +14,6 @@ from click.testing import CliRunner, Result
 from kvcli.main import cli
 from kvjepsen.odds.clusters import real_cluster_factory
 from kvjepsen.odds.plan import LEVELS, Trial, exhaustive_trials
-from kvjepsen.odds.protocols import SENDERS
 from kvjepsen.odds.results import Results
 from kvjepsen.odds.trials import run_trials
 from tests.support.long_cases import long_after
@@ -24,12 +23,6 @@ MARKER_VARIABLE = "KVJEPSEN_ODDS_TEST"
 
 # With one of two nodes down, exactly half are alive: the survivor has neither a majority nor a leader.
 TIE_TRIALS = [Trial(2, ("n1",), leader_failed=True), Trial(2, ("n2",), leader_failed=False)]
-
-
-@pytest.fixture(autouse=True)
-def _long_write_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Extend the deadline, so that a write delayed by a stall does not count as not served."""
-    monkeypatch.setattr("kvjepsen.odds.trials.DEADLINE_S", 6.0)
 
 
 def leftover_processes() -> list[str]:
@@ -163,8 +156,7 @@ async def test_trials_detect_a_store_with_a_broken_level(mutant: str, level: str
     assert len(results.observations) == len(trials)
     for observation in results.observations:
         assert [each for each in LEVELS if observation.mismatch(each)] == [level]
-    if mutant == "half-quorum":
-        assert all("is gone" in line for each in results.observations for line in each.wrong)
+        assert f" at {level.upper()} " in observation.wrong[0]
 
 
 @pytest.mark.long
@@ -195,10 +187,7 @@ async def test_trial_on_a_new_cluster_detects_a_first_use_that_needs_every_membe
     assert results.problems == []
     first, second = results.observations
     assert (first.trial, first.new_cluster, second.new_cluster) == (trials[1], True, False)
-    assert {"http/ttl", "http/event", "redis/event", "redis/collection"} <= set(first.mismatched_kinds())
-    assert set(first.errors.values()) == {"upgrade_incomplete"}
-    assert second.kinds == dict.fromkeys(SENDERS, "acknowledged")
-    assert first.wrong == second.wrong == []
+    assert "(upgrade_incomplete)" in first.wrong[0]
 
 
 @pytest.mark.long

@@ -19,21 +19,24 @@ from tests.support.pages import blocks
 
 def without_import_figures(text):
     """They depend on the version of Python, the election and the machine."""
+    text = re.sub(r" *This machine is busy.*\n", "", text)
     text = re.sub(r"(?<=\d failed) \(.*\)", "", text)  # the error codes, if the machine has stalled
     return re.sub(r"(Wrote|In flight) .*", lambda line: re.sub(r"\d+([.,]\d+)*", "N", line[0]), text)
 
 
 @pytest.fixture
 def observations():
-    """Those of a correct cluster, by the number of nodes that were down."""
+    """Those of a correct cluster, by the number of nodes that were down. The last leaves the leader alone."""
     served = [("one", "quorum", "all"), ("one", "quorum"), ("one",), ()]
+    trials = [Trial(3, node_names(down), leader_failed=down > 0) for down in range(4)]
+    trials.append(Trial(3, node_names(2), leader_failed=False))
     return [
         Observation(
-            Trial(3, node_names(down), leader_failed=down > 0),
+            trial,
             "n1",
-            {level: "acknowledged" if level in levels else "refused" for level in LEVELS},
+            {level: "acknowledged" if level in served[len(trial.failed)] else "refused" for level in LEVELS},
         )
-        for down, levels in enumerate(served)
+        for trial in trials
     ]
 
 
@@ -43,12 +46,12 @@ def test_the_readme_shows_the_tables_of_a_correct_cluster(observations):
         assert "\n   ".join(lines) in SHOWN
 
 
-@pytest.mark.parametrize("down", range(4))
+@pytest.mark.parametrize("row", range(5))
 @pytest.mark.parametrize("level", LEVELS)
-def test_any_other_outcome_is_a_mismatch_and_changes_the_odds(observations, down, level):
-    observations[down].outcomes[level] = "unknown" if observations[down].served(level) else "acknowledged"
+def test_any_other_outcome_is_a_mismatch_and_changes_the_odds(observations, row, level):
+    observations[row].outcomes[level] = "unknown" if observations[row].served(level) else "acknowledged"
 
-    assert f"with {down} down" in next(quickstart.mismatches(observations))
+    assert f"with {len(observations[row].trial.failed)} down" in next(quickstart.mismatches(observations))
     assert "".join(quickstart.trial_lines(observations)).count("WRONG") == 1
     assert "\n   ".join(quickstart.odds_lines(observations)) not in SHOWN
 
@@ -57,6 +60,12 @@ def test_a_lost_pending_write_is_a_mismatch(observations):
     observations[2].wrong.append("it is gone")
     assert list(quickstart.mismatches(observations)) == ["it is gone"]
     assert "arrived" not in "".join(quickstart.trial_lines(observations))
+
+
+def test_late_requests_are_mentioned_and_are_no_mismatch(observations):
+    observations[-1].late = True
+    assert "This machine is busy" in "".join(quickstart.trial_lines(observations))
+    assert list(quickstart.mismatches(observations)) == []
 
 
 def test_a_directory_that_cannot_be_created_gives_a_message(tmp_path):

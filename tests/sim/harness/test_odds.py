@@ -15,12 +15,12 @@ from click.testing import CliRunner
 
 from kvcli.main import cli
 from kvjepsen.mutants.odds import MUTANTS
+from kvjepsen.odds.kinds import KINDS, PUT
 from kvjepsen.odds.over_time import evaluate_over_time
 from kvjepsen.odds.plan import FAULTS, FailureModel, Layout, NodeFailure, Trial, exhaustive_trials, plan_trials
 from kvjepsen.odds.results import Observation
-from kvjepsen.odds.simulated import SimulatedCluster, simulate, simulate_all, simulate_over_time
+from kvjepsen.odds.simulated import simulate, simulate_all, simulate_over_time
 from kvjepsen.odds.verdict import evaluate
-from kvstore.errors import NoQuorum
 from tests.support.long_cases import long_except
 
 
@@ -37,15 +37,8 @@ def test_every_subset_matches_its_prediction(n: int, fault: NodeFailure) -> None
     assert evaluation.findings == []
     assert evaluation.verdict == "confirmed"
     assert len(evaluation.subsets) == 3 * 2 * (2**n - 1)
-    assert [row["kind"] for row in evaluation.kinds] == [
-        "ttl",
-        "lease",
-        "transaction",
-        "event",
-        "collection",
-        "setting",
-        "read",
-    ]
+    at_quorum = {kind.name for kind in KINDS if "quorum" in kind.levels} - {PUT.name}
+    assert {f"{row['protocol']}/{row['kind']}" for row in evaluation.kinds} == at_quorum
     assert {row["verdict"] for row in evaluation.kinds} == {"confirmed" if n > 2 else "inconclusive"}
 
 
@@ -181,34 +174,9 @@ MINORITY_FAILS = Trial(3, ("n1",), leader_failed=False)
 
 def test_first_use_that_needs_every_member_is_detected_although_plain_puts_are_served() -> None:
     with MUTANTS["first-use-all"]():
-        all_alive, one_down = run_trials([Trial(3, (), leader_failed=False), MINORITY_FAILS], "kill")
+        (one_down,) = run_trials([MINORITY_FAILS], "kill")
 
-    assert all_alive.mismatched_kinds() == []
-    refused = ["store/ttl", "store/event", "store/collection", "store/setting"]
-    assert one_down.errors == dict.fromkeys(refused, "upgrade_incomplete")
+    assert "(upgrade_incomplete)" in one_down.wrong[0]
 
-    evaluation = evaluate([all_alive, one_down], [0.1], unreached=[], problems=[])
+    evaluation = evaluate([one_down], [0.1], unreached=[], problems=[])
     assert (evaluation.verdict, {cell["mismatches"] for cell in evaluation.cells}) == ("refuted", {0})
-
-
-def test_kind_that_is_acknowledged_without_effect_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def acknowledge(*_: Any) -> None:
-        return None
-
-    monkeypatch.setattr(SimulatedCluster, "send", acknowledge)
-    (observation,) = run_trials([MINORITY_FAILS], "kill")
-    assert [line.partition(":")[0] for line in observation.wrong] == list(observation.kinds)
-    assert observation.wrong[0].endswith("was acknowledged and is gone")
-    assert observation.wrong[-1].endswith("was then read as None")
-
-
-def test_kind_that_is_refused_but_applied_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    send = SimulatedCluster.send
-
-    async def apply_and_refuse(*arguments: Any) -> None:
-        await send(*arguments)
-        raise NoQuorum("a lie")
-
-    monkeypatch.setattr(SimulatedCluster, "send", apply_and_refuse)
-    (observation,) = run_trials([MINORITY_FAILS], "kill")
-    assert [line.endswith("was refused as not applied, and is there") for line in observation.wrong] == [True] * 6

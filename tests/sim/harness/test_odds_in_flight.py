@@ -15,7 +15,7 @@ from kvjepsen.odds.verdict import evaluate
 from kvjepsen.odds.write import Attempt
 from tests.support.long_cases import long_except
 
-LEADER_FAILS = Trial(3, ("n1",), leader_failed=True)
+LEADER_FAILS = Trial(3, ("n2",), leader_failed=True)
 
 
 def verdict(observation):
@@ -64,7 +64,7 @@ def test_a_write_that_is_applied_twice_refutes_the_run(fault):
 )
 def test_a_false_outcome_or_a_failure_refutes_a_simulated_run(monkeypatch, outcome, is_applied, finding):
     answer_with(monkeypatch, outcome, is_applied=is_applied)
-    observation = simulate(Trial(3, ("n1",), leader_failed=False), "kill", seed=1)
+    observation = simulate(Trial(3, ("n2",), leader_failed=False), "kill", seed=1)
 
     assert finding in observation.wrong[0]
     assert verdict(observation) == "refuted"
@@ -75,12 +75,12 @@ def test_failures_during_a_slow_election_are_only_counted(monkeypatch):
 
     async def fail_and_stall_a_survivor(self, failed, fault):
         await fail(self, failed, fault)
-        self._cluster.pause("n2")
-        self._cluster.loop.call_later(2 * self._cluster.settings.election_s_max, self._cluster.resume, "n2")
+        self._cluster.pause("n3")
+        self._cluster.loop.call_later(2 * self._cluster.settings.election_s_max, self._cluster.resume, "n3")
 
     monkeypatch.setattr(SimulatedCluster, "fail", fail_and_stall_a_survivor)
     answer_with(monkeypatch, "unknown", is_applied=True)
-    observation = simulate(LEADER_FAILS, "kill", seed=1)
+    observation = simulate(LEADER_FAILS, "pause", seed=1)
 
     assert observation.in_flight.failed >= 8
     assert verdict(observation) == "confirmed"

@@ -11,7 +11,7 @@ def correct_observation(trial: Trial) -> Observation:
     """The observation that a correct store gives."""
     served = {level: is_available(level, trial.n, len(trial.failed)) for level in LEVELS}
     outcomes: dict[str, Outcome] = {level: "acknowledged" if each else "refused" for level, each in served.items()}
-    return Observation(trial, "n1", outcomes, kinds={"redis/event": outcomes["quorum"]}, new_cluster=True)
+    return Observation(trial, "n1", outcomes, kinds={"redis/event": outcomes["quorum"]}, new_cluster=True, requests=100)
 
 
 def evaluate_with_defaults(observations: list[Observation], ps: list[float], **more: Any) -> Evaluation:

@@ -13,9 +13,8 @@ from typing import Final, NamedTuple, TypeVar
 from kvcluster.supervisor import NotReady
 from kvjepsen.odds.over_time import RestartableCluster
 from kvjepsen.odds.plan import node_names
-from kvjepsen.odds.trials import HEALTHY_S_MAX, POLL_S, NoResponse, TrialCluster, wait_healthy
+from kvjepsen.odds.trials import HEALTHY_S_MAX, POLL_S, REGISTRATION_S, NoResponse, TrialCluster, wait_healthy
 
-_REGISTRATION_S: Final = 1.0
 _UNCOMMITTED_WRITES: Final = 12
 _UNCOMMITTED_TIMEOUT_S: Final = 0.01
 _WRITE_TIMEOUT_S: Final = 5.0
@@ -83,7 +82,7 @@ async def write_with_known_holders(cluster: RestartableCluster) -> list[Write]:
     """Write at each level, and leave all nodes stopped, with logs as different as possible. Raises LocalError."""
     await wait_healthy(cluster)
     # A founder that restarts before the leader has registered its directory does not serve level ONE by itself.
-    await asyncio.sleep(_REGISTRATION_S)
+    await asyncio.sleep(REGISTRATION_S)
     leader = await wait_healthy(cluster)
     followers = [name for name in cluster.names if name != leader]
     await _put(cluster, leader, "all", "all")

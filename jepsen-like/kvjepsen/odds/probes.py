@@ -1,0 +1,419 @@
+"""The rules by which a trial judges the requests of kinds.py: the tables "Writes" and "Reads" of consistency.md.
+
+A probe is one kind of request, at one level, for one node. The trial knows which nodes are alive, so it ignores what a
+response says about its copies.
+
+- `expect_refusals`: a level with too few nodes serves nothing. No delay can make a correct store break this rule.
+- `expect_service`: a level with enough nodes is served within PATIENCE_S, and each sure read shows the write.
+- `verify`: in the end, each key holds what the outcome of its write says.
+"""
+
+import asyncio
+import json
+import zlib
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from typing import Final, Protocol
+
+from kvjepsen.odds.kinds import DELETE, PUT, READ, SETTING, SETTING_NAME, Content, Kind, Read, Write, restore_request
+from kvjepsen.odds.plan import LEVELS, is_available
+from kvjepsen.odds.protocols import Call, Http, Listener, Reply, Request, Streams
+from kvjepsen.odds.write import ATTEMPT_ERRORS, CONNECTION_REFUSED, NO_RESPONSE, Attempt, failed_attempt
+from kvstore.errors import KvError
+
+PATIENCE_S: Final = 10.0
+# On virtual time, no busy machine delays a request. So one at ONE that takes this long has waited for other nodes.
+_ONE_S_MAX: Final = 0.25
+_START_S_MAX: Final = 30.0
+_RETRY_PAUSE_S: Final = 0.05
+_FIRST_REQUEST_S: Final = 0.1  # the timeout of the requests that precede one that must be refused
+_CLIENTS: Final = 16
+_KEYS_PER_RESTORE: Final = 300
+_FINDINGS_PER_RULE_MAX: Final = 5
+_SETTING_VALUES: Final = range(100_000, 1_100_000)
+
+# For a write at each level, the weakest reads that are sure to show it: their level, and whether at the same node.
+_SURE_READS: Final = {
+    "one": (("one", True), ("quorum", True), ("all", False)),
+    "quorum": (("quorum", False), ("all", False)),
+    "all": (("one", False),),
+}
+_RESTORE: Final = Kind("http/restore", LEVELS, restore_request({}))
+_RECEIPT: Final = Kind("http/receipt", LEVELS, Http("GET /v1/receipts/$key", adds_level=False))
+_SETTINGS: Final = Kind("http/settings", LEVELS, Http("GET /v1/settings", adds_level=False))
+
+
+class ProbedCluster(Protocol):
+    """The nodes to which probes are sent."""
+
+    @property
+    def names(self) -> Sequence[str]:
+        """The names of the nodes."""
+        ...
+
+    @property
+    def has_virtual_time(self) -> bool:
+        """Whether the nodes are simulated, so that no busy machine can delay a request."""
+        ...
+
+    async def connect(self, name: str, listener: Listener) -> Streams:
+        """Open a connection to node `name`. Raises OSError."""
+        ...
+
+
+@dataclass(eq=False)
+class Probe:
+    """One request. `attempt` is its last result, and `reply` is set if it was served."""
+
+    kind: Kind
+    level: str
+    node: str
+    key: str
+    attempt: Attempt | None = None
+    reply: Reply | None = None
+    is_committed: bool = False  # its error says that it took effect
+
+    def __str__(self) -> str:
+        return f"{self.kind.name} at {self.level.upper()}"
+
+    @property
+    def number(self) -> int:
+        """The value of a setting by which this write can be recognized."""
+        return _SETTING_VALUES[zlib.crc32(self.key.encode()) % len(_SETTING_VALUES)]
+
+
+class Probes:
+    """Sends the probes of one fault, and collects in `wrong` the rules that they show to be broken.
+
+    `kinds` has the reads that can be used. Keys begin with `prefix`. The caller keeps `alive` up to date.
+    """
+
+    def __init__(self, cluster: ProbedCluster, kinds: Sequence[Kind], prefix: str, leader: str) -> None:
+        self.alive: Sequence[str] = cluster.names
+        self.wrong: list[str] = []
+        self.requests = 0
+
+        self._cluster = cluster
+        self._reads = [kind for kind in kinds if isinstance(kind, Read)]
+        self._prefix = prefix
+        self._leader = leader
+        self._loop = asyncio.get_running_loop()
+
+        self._writes: list[Probe] = []
+        self._findings: Counter[str] = Counter()
+        # After one request has waited in vain, the run is refuted, and the others would only take time.
+        self._has_given_up = False
+
+    # -- preparing
+
+    def plan(self, kinds: Iterable[Kind], levels: Iterable[str], nodes: Iterable[str]) -> list[Probe]:
+        """Return a probe for each node, kind and level. Each write has a key of its own."""
+        probes = []
+        for node in nodes:
+            for kind in kinds:
+                for level in (level for level in levels if level in kind.levels):
+                    name = len(self._writes) if isinstance(kind, Write) else kind.holds
+                    probes.append(Probe(kind, level, node, f"{self._prefix}{name}."))
+                    if isinstance(kind, Write):
+                        self._writes.append(probes[-1])
+        return probes
+
+    async def create_keys(self, node: str, level: str) -> None:
+        """Write the old value to the keys that the planned writes expect, and to one key of each type for the reads."""
+        types = {f"{self._prefix}{read.holds}.": read.holds for read in self._reads if read.holds}
+        for probe in self._writes:
+            if isinstance(probe.kind, Write) and probe.kind.before is Content.OLD:
+                types[probe.key] = probe.kind.holds
+
+        remaining = iter(types.items())
+        while part := dict(islice(remaining, _KEYS_PER_RESTORE)):
+            await self._insist(Probe(_RESTORE, level, node, ""), restore_request(part))
+
+    # -- too few nodes
+
+    async def expect_refusals(self, probes: Sequence[Probe], when: str, timeout_s: float, hold_s: float) -> None:
+        """Send `probes` at once. Those of Redis and etcd, which have no timeout, are abandoned after `hold_s`."""
+
+        async def expect_refusal(probe: Probe) -> None:
+            for request, level in probe.kind.first if isinstance(probe.kind, Write) else ():
+                await self._send(Probe(probe.kind, level, probe.node, probe.key), request, _FIRST_REQUEST_S)
+            await self._send(probe, probe.kind.request, timeout_s if probe.kind.protocol == "http" else hold_s)
+            if probe.reply is not None:
+                self._report("refusal", f"{self._role(probe.node)} served {probe} {when}, {self._situation}")
+
+        await asyncio.gather(*map(expect_refusal, probes))
+
+    # -- enough nodes
+
+    async def expect_service(self, probes: Sequence[Probe], kinds: Sequence[Kind], created_at: str) -> None:
+        """Send `probes`, and after each write its sure reads. `created_at` is the level that `create_keys` had.
+
+        The plain put and delete are followed by every read among `kinds`, and other writes by one read of their type.
+        """
+
+        async def expect(probe: Probe) -> None:
+            if isinstance(probe.kind, Write):
+                await self._write_and_read(probe, kinds if probe.kind in (PUT, DELETE) else ())
+            else:
+                is_sure = probe.kind.holds and (created_at == "all" or probe.level != "one")
+                write = f"a write at {created_at.upper()}"
+                await self._read(probe, Content.OLD if is_sure else None, write)
+
+        # The plain puts go first, and are sent in any case, because the availability is computed from them.
+        await asyncio.gather(*(expect(probe) for probe in probes if probe.kind is PUT))
+        await self._in_parallel(expect, [probe for probe in probes if probe.kind is not PUT])
+
+    async def _write_and_read(self, probe: Probe, more_reads: Sequence[Kind]) -> None:
+        assert isinstance(probe.kind, Write)
+        for request, level in probe.kind.first:
+            if not await self._insist(Probe(probe.kind, level, probe.node, probe.key), request):
+                return
+        reply = await self._insist(probe)
+        if reply is None:
+            return
+
+        if probe.kind in (PUT, DELETE):
+            self._check_response(probe, reply)
+        await self.expect_shown(probe, self._sure_reads(probe, more_reads))
+        if reply.receipt is not None and not self.serves("quorum"):
+            await self._expect_receipt(probe, "pending", self._situation)
+
+    def _check_response(self, probe: Probe, reply: Reply) -> None:
+        """A write at ONE is pending, and gets a receipt. Any other is committed, and gets a revision."""
+        is_pending = probe.level == "one"
+        # A delete that is sent again, after an unknown outcome, can find its key absent.
+        if reply.status != 404 and (reply.status, bool(reply.receipt), reply.revision is None) != (
+            202 if is_pending else 200,
+            is_pending,
+            is_pending,
+        ):
+            self._report("response", f"{self._role(probe.node)} responded to {probe} with {reply.status} {reply.text}")
+
+    def _sure_reads(self, write: Probe, more_reads: Sequence[Kind]) -> Iterator[Probe]:
+        """The reads that must show `write`. Where any node will do, the next live one gets them."""
+        neighbour = self.alive[(self.alive.index(write.node) + 1) % len(self.alive)]
+        reads = [read for read in self._reads if read.holds == write.kind.holds]
+        for level, is_same_node in _SURE_READS[write.level]:
+            node = write.node if is_same_node else neighbour
+            usable = [read for read in reads if level in read.levels and not read.follows and self.serves(level)]
+            for position, read in enumerate(usable):
+                is_sure = read.shows_pending or (write.level, level) != ("one", "one")
+                if position == 0 and write.level == "all":
+                    yield from (Probe(read, level, name, write.key) for name in self.alive)
+                elif is_sure and (position == 0 or read in more_reads):
+                    yield Probe(read, level, node, write.key)
+
+        for read in reads:
+            # A read stops waiting for the pending write of a stalled node, so a busy machine could make it miss one.
+            is_sure = read.follows == write.level and (write.level != "one" or self._cluster.has_virtual_time)
+            if is_sure and read in more_reads and self.serves(read.levels[0]):
+                yield Probe(read, read.levels[0], neighbour, write.key)
+
+    async def expect_shown(self, write: Probe, reads: Iterable[Probe], when: str = "") -> None:
+        """Send `reads` at once. Each must show what the acknowledged `write` has left."""
+        assert isinstance(write.kind, Write)
+        assert write.reply is not None
+        if write.kind.after is not None:
+            described = f"{write}, which {write.node} had acknowledged{when}"
+            await asyncio.gather(*(self._read(read, write.kind.after, described, write.reply) for read in reads))
+
+    async def _read(self, probe: Probe, expected: Content | None, write: str, written: Reply | None = None) -> None:
+        assert isinstance(probe.kind, Read)
+        reply = await self._insist(probe, written=written)
+        if reply is None or expected is None:
+            return
+        if not (shown := probe.kind.shows(reply.text, probe.key)).agrees_with(expected):
+            where = f"{probe} at {self._role(probe.node)}"
+            self._report("read", f"{where} showed {shown.value} after {write}, {self._situation}")
+
+    # -- crashes and restarts
+
+    async def write_until(
+        self, probes: Sequence[Probe], crash: Callable[[], Awaitable[None]], interval_s: float, timeout_s: float
+    ) -> None:
+        """Send a write every `interval_s`, and call `crash` as soon as one is acknowledged."""
+        acknowledged = asyncio.Event()
+
+        async def write(position: int, probe: Probe) -> None:
+            await asyncio.sleep(position * interval_s)
+            await self._send(probe, probe.kind.request, timeout_s)
+            if probe.reply is not None:
+                acknowledged.set()
+
+        writing = asyncio.gather(*map(write, range(len(probes)), probes))
+        writing.add_done_callback(lambda _: acknowledged.set())
+        try:
+            await acknowledged.wait()
+            await crash()
+            await writing
+        finally:
+            writing.cancel()
+
+    async def expect_kept(self, writes: Sequence[Probe], node: str, level: str, when: str) -> None:
+        """Once `node` has started, its reads at `level` must show those of `writes` that were acknowledged."""
+        until = self._loop.time() + _START_S_MAX
+        while self._loop.time() < until and not await self._is_listening(node):
+            await asyncio.sleep(_RETRY_PAUSE_S / 10)
+
+        async def expect(write: Probe) -> None:
+            reads = (read for read in self._reads if read.holds == write.kind.holds)
+            await self.expect_shown(write, [Probe(read, level, node, write.key) for read in islice(reads, 1)], when)
+
+        await self._in_parallel(expect, [write for write in writes if write.reply is not None])
+
+    async def _is_listening(self, node: str) -> bool:
+        try:
+            _, writer = await self._cluster.connect(node, "http")
+        except OSError:
+            return False
+        writer.close()
+        return True
+
+    async def responds_by(self, node: str, deadline: float) -> bool:
+        """Whether `node` serves a read at ONE by then. If so, it has also received the earlier requests."""
+        (probe,) = self.plan([READ], ["one"], [node])
+        await self._send(probe, READ.request, PATIENCE_S)
+        return self._loop.time() <= deadline
+
+    # -- afterwards
+
+    async def verify(self) -> None:
+        """With all nodes alive, compare each key and receipt with the outcome of its write."""
+        contents = None if self._has_given_up else await self._dump()
+        if contents is None:
+            return
+
+        for probe in self._writes:
+            kind = probe.kind
+            assert isinstance(kind, Write)
+            content = contents.get(probe.key, Content.ABSENT)
+            if kind.after is None or probe.attempt is None or (kind.first and probe.reply is None):
+                continue
+            if (probe.reply is not None or probe.is_committed) and not content.agrees_with(kind.after):
+                outcome = "reported as committed" if probe.is_committed else "acknowledged"
+                self._report("kept", f"{probe} was {outcome} by {probe.node}, but its key holds {content.value}")
+            if probe.attempt.outcome == "refused" and not content.agrees_with(kind.before):
+                self._report("refused", f"{probe} was refused by {probe.node} as not applied, but took effect")
+
+        await self._verify_setting()
+        with_receipt = [probe for probe in self._writes if probe.reply is not None and probe.reply.receipt]
+        await self._in_parallel(partial(self._expect_receipt, state="committed", when="in the end"), with_receipt)
+
+    async def _dump(self) -> dict[str, Content] | None:
+        contents: dict[str, Content] = {}
+        cursor = ""
+        while True:
+            request = Http(f"GET /v1/dump?prefix=$key{cursor}")
+            reply = await self._insist(Probe(Kind("http/dump", LEVELS, request), "quorum", self._leader, self._prefix))
+            if reply is None:
+                return None
+
+            page = json.loads(reply.text)
+            for part in page["parts"]:
+                content = Content.of_value(json.dumps(part["value"]))
+                contents[part["key"]] = Content.PRESENT if content is Content.ABSENT else content
+            if page["cursor"] is None:
+                return contents
+            cursor = f"&cursor={page['cursor']}"
+
+    async def _verify_setting(self) -> None:
+        """All nodes change the same setting, so any change that may have taken effect can be the last."""
+        changes = [probe for probe in self._writes if probe.kind is SETTING and probe.attempt is not None]
+        if not changes or (reply := await self._insist(Probe(_SETTINGS, "quorum", self._leader, ""))) is None:
+            return
+
+        value = json.loads(reply.text)["settings"][SETTING_NAME]["value"]
+        last = [probe for probe in changes if probe.number == value]
+        if last and all(probe.attempt is not None and probe.attempt.outcome == "refused" for probe in last):
+            self._report("refused", f"{last[0]} was refused by {last[0].node} as not applied, but took effect")
+        if not last and any(probe.reply is not None for probe in changes):
+            self._report("kept", f"{changes[0]} was acknowledged, but the setting has none of the new values")
+
+    async def _expect_receipt(self, write: Probe, state: str, when: str) -> None:
+        assert write.reply is not None
+        assert write.reply.receipt is not None
+        reply = await self._insist(Probe(_RECEIPT, "quorum", write.node, write.reply.receipt))
+        if reply is not None and (found := json.loads(reply.text)["state"]) != state:
+            self._report("receipt", f"the receipt of {write} at {write.node} says {found} {when}")
+
+    # -- sending
+
+    def serves(self, level: str) -> bool:
+        """Whether enough nodes are alive for `level`."""
+        n = len(self._cluster.names)
+        return is_available(level, n, n - len(self.alive))
+
+    async def _in_parallel(self, expect: Callable[[Probe], Awaitable[None]], probes: Sequence[Probe]) -> None:
+        remaining = iter(probes)
+
+        async def client() -> None:
+            for probe in remaining:
+                if not self._has_given_up:
+                    await expect(probe)
+
+        await asyncio.gather(*(client() for _ in range(_CLIENTS)))
+
+    async def _insist(self, probe: Probe, request: Request | None = None, written: Reply | None = None) -> Reply | None:
+        """Repeat a request until it is served. If it never is, report that and return None."""
+        is_local = probe.level == "one" and not (isinstance(probe.kind, Read) and probe.kind.follows)
+        patience_s = _ONE_S_MAX if is_local and self._cluster.has_virtual_time else PATIENCE_S
+        until = self._loop.time() + patience_s
+        failures = []
+        while (left_s := until - self._loop.time()) > 0:
+            attempt = await self._send(probe, request or probe.kind.request, left_s, written, grace_s=0.0)
+            if probe.reply is not None:
+                return probe.reply
+            failures.append(attempt)
+            await asyncio.sleep(_RETRY_PAUSE_S)
+
+        codes = [attempt.code for attempt in failures]
+        code = next((code for code in codes if code not in (NO_RESPONSE, CONNECTION_REFUSED)), codes[0])
+        is_refused = all(attempt.outcome == "refused" for attempt in failures)
+        probe.attempt = Attempt("refused" if is_refused else "unknown", code)
+        self._has_given_up = True
+        finding = f"{self._role(probe.node)} did not serve {probe} within {patience_s:g} s ({code}), {self._situation}"
+        self._report("service", finding)
+        return None
+
+    async def _send(
+        self,
+        probe: Probe,
+        request: Request,
+        timeout_s: float,
+        written: Reply | None = None,
+        grace_s: float = PATIENCE_S,
+    ) -> Attempt:
+        """Send `request` once, and note the result in `probe`. The HTTP API gets `grace_s` to report its timeout."""
+        if isinstance(probe.kind, Read) and probe.kind.delay_s:
+            await asyncio.sleep(probe.kind.delay_s)
+
+        self.requests += 1
+        connect = partial(self._cluster.connect, probe.node)
+        call = Call(connect, probe.key, probe.level, timeout_s, probe.number, written or Reply())
+        try:
+            async with asyncio.timeout(timeout_s + (grace_s if isinstance(request, Http) else 0.0)):
+                probe.reply = await request.send(call)
+            probe.attempt = Attempt("acknowledged")
+        except ATTEMPT_ERRORS as error:
+            probe.attempt = failed_attempt(error)
+            probe.is_committed = isinstance(error, KvError) and error.outcome == "committed"
+        else:
+            probe.is_committed = False
+        return probe.attempt
+
+    # -- findings
+
+    @property
+    def _situation(self) -> str:
+        return f"with {len(self.alive)} of {len(self._cluster.names)} nodes alive"
+
+    def _role(self, node: str) -> str:
+        return f"{node} (the leader before the fault)" if node == self._leader else node
+
+    def _report(self, rule: str, finding: str) -> None:
+        self._findings[rule] += 1
+        if self._findings[rule] <= _FINDINGS_PER_RULE_MAX:
+            self.wrong.append(finding)
