@@ -71,7 +71,7 @@ class Settings:
         plaintext = [endpoint for endpoint in self.endpoints if endpoint.startswith("http:")]
         if self.tls is not None and plaintext:
             variables = profile.variables_that_set("cacert", "cert", "key")
-            remedy = f"unset {' and '.join(variables)}" if variables else "omit --cacert, --cert and --key"
+            remedy = f"unset {', '.join(variables)}" if variables else "omit --cacert, --cert and --key"
             raise click.UsageError(
                 f"Certificates are configured, but {plaintext[0]} is not TLS. Use https:// in --endpoints or "
                 f"KV_ENDPOINTS, or {remedy}."

@@ -78,6 +78,18 @@ def test_call_under_a_default_equals_the_call_with_that_level_or_ignores_it(row,
         assert "default level" not in str(expected)
 
 
+@pytest.mark.parametrize("row", [call.put("new", "v", ttl=2), "kv put new v --ttl 2"], ids=row_id)
+def test_time_to_live_is_served_under_the_default_one(store, row, monkeypatch):
+    monkeypatch.setenv("KV_LEVEL", "one")
+    store.run(row, level="one")
+    assert levels_sent(store) == ["one"]
+
+    store.cluster.run_for(1.5)
+    assert store.values()["new"] == b"v"
+    store.cluster.run_for(1.5)
+    assert "new" not in store.values()
+
+
 def test_other_refusals_do_not_blame_the_default(store):
     for row in (call.range("k/", cursor="damaged"), call.range("k/", level="all")):
         refusal = store.run(row, level="one")

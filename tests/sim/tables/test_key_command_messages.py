@@ -27,9 +27,11 @@ def test_delete_of_a_range_reports_what_is_left(second_batch, exit_code, message
 def test_command_without_credentials_names_the_options_of_kv_and_they_work():
     with TableStore() as store:
         store.run(call.enable_auth(PASSWORD))
+        refused_in_python = store.run(call.put("a", "1"))
         refused = store.run("kv put a 1")
         served = store.run(f"kv put a 1 --user root --password-file - <<< {PASSWORD}")
 
+    assert "user= and password=" in refused_in_python.__notes__[0]
     assert refused.exit_code == Exit.NOT_ALLOWED
     assert refused.messages == (
         "kv: auth is enabled and the request has no credentials. Nothing was applied. "

@@ -99,7 +99,7 @@ def test_with_certificates_the_default_endpoint_is_tls_and_a_plain_one_is_refuse
         ({"KV_CACERT": "ca"}, "unset KV_CACERT."),
         ({"KV_CONFIG": "hosts.toml"}, "unset KV_CONFIG (the profile hosts.toml)."),
         ({"KV_URL": "kvs://b?cacert=ca"}, "unset KV_URL."),
-        ({"KV_CACERT": "ca", "KV_CONFIG": "hosts.toml"}, "unset KV_CACERT and KV_CONFIG (the profile hosts.toml)."),
+        ({"KV_CACERT": "ca", "KV_CONFIG": "hosts.toml"}, "unset KV_CACERT, KV_CONFIG (the profile hosts.toml)."),
     ],
 )
 def test_refusal_of_a_plain_endpoint_names_what_configures_the_certificates(
