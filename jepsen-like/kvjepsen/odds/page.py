@@ -55,11 +55,7 @@ def _body(document: dict[str, Any]) -> Iterator[Html | None]:
         yield from _availability_section(document["cells"])
 
     if document.get("kinds"):
-        yield tag("h2", "Every kind of request, at QUORUM")
-        yield tag("p", "The plots and figures above count plain puts. These requests too must be served exactly when "
-                       "a majority is alive. FIRST USES counts the trials in which a minority had failed in a cluster "
-                       "that had never served such a request. Without one, a kind is inconclusive.")  # fmt: skip
-        yield markup.table(KIND_COLUMNS, _highlight_refuted(kind_table_rows(document["kinds"])))
+        yield from _kinds_section(document["kinds"])
 
     if document.get("over_time"):
         yield tag("h2", "Random failures and repairs over time")
@@ -133,6 +129,19 @@ def _availability_section(cells: Sequence[dict[str, Any]]) -> Iterator[Html]:
 def _titled_table(heading: str, table: Table) -> Iterator[Html]:
     yield tag(heading, table.title)
     yield markup.table(table.columns, _highlight_refuted(table.rows))
+
+
+def _kinds_section(kinds: Sequence[dict[str, Any]]) -> Iterator[Html]:
+    yield tag("h2", "Every kind of request, at QUORUM")
+    yield markup.paragraph(
+        "The figures above count plain puts. These requests too must be served exactly when a majority is alive. Their "
+        "other levels and their results are checked as well, and any fault is listed at the top. First uses are the "
+        "trials in which a minority had failed in a new cluster; a kind without one is inconclusive."
+    )
+    wrong = sum(row["verdict"] == "refuted" for row in kinds)
+    title = tag("summary", f"{plural(len(kinds), 'kind')}, {wrong} not served as predicted")
+    table = markup.table(KIND_COLUMNS, _highlight_refuted(kind_table_rows(kinds)))
+    yield tag("details", title, table, open="" if wrong else None)
 
 
 def _subsets_section(subsets: Sequence[dict[str, Any]]) -> Iterator[Html]:

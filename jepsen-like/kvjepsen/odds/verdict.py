@@ -110,7 +110,7 @@ def evaluate(
         findings=findings,
         caveats=caveats,
         failed_trials=len(by_trial),
-        requests=0,
+        requests=sum(observation.requests for observation in observations),
     )
 
 
@@ -204,6 +204,11 @@ def _caveats(
         yield f"Only {tried} of the {len(exhaustive_trials(n))} trials of all subsets of {plural(n, 'node')} have run."
     for n in sorted({cell["n"] for cell in cells if cell["verdict"] == "inconclusive"}):
         yield f"The stored trials of {plural(n, 'node')} do not test every level. Run it again with --nodes {n}."
+    if late := sum(observation.late for observation in observations):
+        yield (
+            f"In {plural(late, 'trial')} the first requests came too late to catch a leader that serves before it "
+            "notices its lost majority. To check that too, start a new run on a less busy machine."
+        )
     if earlier := sum(not observation.requests for observation in observations):
         yield f"An earlier version ran {plural(earlier, 'trial')}, with fewer checks. A new --out repeats them."
 

@@ -102,6 +102,27 @@ class TestTerminal:
         _, sentence = summary.answer(result_of(observe(sizes)))
         assert f'has failed") {claim}' in sentence
 
+    def test_late_trials_are_mentioned_and_leave_the_verdict(self, printed):
+        observations = observe([2])
+        observations[1].late = True
+        observations[2].late = True
+
+        text = " ".join(printed(result_of(observations)).split())
+
+        assert text.startswith("CONFIRMED: ")
+        assert "In 2 trials the first requests came too late" in text
+
+    def test_each_trial_gives_its_first_finding_before_any_gives_a_second(self):
+        observations = observe([1])
+        observations[0].wrong += ["first", "second"]
+        observations[1].wrong += ["third"]
+
+        assert result_of(observations)["findings"] == [
+            "With none of 1 node down: first",
+            "With n1 (the leader) of 1 node down: third",
+            "With none of 1 node down: second",
+        ]
+
     def test_cluster_that_broke_is_shown_with_its_log(self, printed):
         text = printed(result_of(observe([1]), problems=["n1/n1/leader-in: n1 exited\nout of memory"]))
         assert text.splitlines()[:3] == [
