@@ -200,10 +200,9 @@ WRITES: Final = (
     _unchecked("redis/blocking pop", _QUORUM_ALL, Redis("BLPOP $key 1"), "list"),
     Write("redis/event", _QUORUM_ALL, Redis("XADD $key * field $new"), "stream"),
     _unchecked("redis/stream trim", _QUORUM_ALL, Redis("XTRIM $key MAXLEN 0"), "stream"),
-    # The store has a known fault: at ALL, it commits these three at QUORUM. They get that level when it is fixed.
-    _unchecked("redis/group read", _QUORUM, Redis("XREADGROUP GROUP group consumer STREAMS $key >"), "stream"),
-    _unchecked("redis/claim", _QUORUM, Redis("XCLAIM $key group other 0 1-1"), "stream"),
-    _unchecked("redis/automatic claim", _QUORUM, Redis("XAUTOCLAIM $key group other 0 0"), "stream"),
+    _unchecked("redis/group read", _QUORUM_ALL, Redis("XREADGROUP GROUP group consumer STREAMS $key >"), "stream"),
+    _unchecked("redis/claim", _QUORUM_ALL, Redis("XCLAIM $key group other 0 1-1"), "stream"),
+    _unchecked("redis/automatic claim", _QUORUM_ALL, Redis("XAUTOCLAIM $key group other 0 0"), "stream"),
     _unchecked("redis/acknowledgement", _QUORUM_ALL, Redis("XACK $key group 1-1"), "stream"),
     _unchecked("redis/group change", _QUORUM_ALL, Redis("XGROUP SETID $key group 0"), "stream"),
     _unchecked("redis/event delete", _QUORUM_ALL, Redis("XDEL $key 1-1"), "stream"),

@@ -216,6 +216,7 @@ async def deliver_next_events(
     *,
     count: int,
     no_ack: bool = False,
+    write_level: Level = Level.QUORUM,
     wait_s: float | None,
     timeout_s: float,
     interruptible: Interruptible = uninterrupted,
@@ -226,7 +227,7 @@ async def deliver_next_events(
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + (wait_s or 0.0)
-    read = _GroupRead(store, names, group, consumer, count, no_ack, timeout_s)
+    read = _GroupRead(store, names, group, consumer, count, no_ack, write_level, timeout_s)
 
     # Look at the local state first, which needs no round trip. `level` is that of the last look.
     level = Level.ONE
@@ -252,6 +253,7 @@ class _GroupRead:
     consumer: bytes
     count: int
     no_ack: bool
+    write_level: Level
     timeout_s: float
 
     async def next_sizes(self, level: Level) -> dict[bytes, int]:
@@ -294,7 +296,7 @@ class _GroupRead:
         for name, size in sizes.items():
             op = consume(name, stream_actions.ReadNew(self.group, self.consumer, self.count, size, int(self.no_ack)))
             try:
-                written = await self.store.write(op, timeout_s=self.timeout_s)
+                written = await self.store.write(op, level=self.write_level, timeout_s=self.timeout_s)
                 delivered = unpack_delivered(written.result.detail)
             except KvError as error:
                 if by_stream and error.outcome == "not_applied":
