@@ -9,16 +9,20 @@ do not pass by themselves.
 
 import json
 import shlex
+import subprocess
 import time
 from contextlib import ExitStack
+from unittest import mock
 
 import pytest
 
-from kvcluster import faults, lifecycle, probe
+from kvcli.help import connection_help
+from kvcluster import faults, lifecycle, probe, startup
 from kvcluster.advice import connect_command
 from kvcluster.supervisor import Cluster
 from tests.support.cli.local_shell import Shell
 from tests.support.cluster.local_states import LEVELS, STATES, Scene
+from tests.support.commands import environment_with_kv, reserved_ports
 from tests.support.long_cases import long_except
 from tests.support.steady import wait_for
 
@@ -252,3 +256,46 @@ def test_subcommand_does_its_job_or_its_advice_makes_it_succeed(table, name, sub
         result = table.succeed(line)
 
     assert SUBCOMMANDS[subcommand](table, before, result)
+
+
+# -- further messages
+
+
+def test_interrupted_up_advises_how_to_stop_the_nodes_that_keep_running(table):
+    table.enter(STATES["all stopped"])
+
+    with mock.patch.object(startup, "wait", side_effect=KeyboardInterrupt):
+        result = table.attempt("kv cluster up", WAIT_S)
+
+    assert result.code == 130
+    assert "write" not in result.err
+    assert set(table.conditions().values()) == {"running"}
+    table.shell.follow(result.advice)
+    assert set(table.conditions().values()) == {"stopped"}
+
+
+def test_status_gives_dead_nodes_no_role(table):
+    table.enter(STATES["two killed"])
+
+    result = wait_for(lambda: (result := table.shell.run("kv status")).code == 0 and result)
+
+    roles = {line.split()[0]: line.split()[1] for line in result.out.splitlines()[2:5]}
+    assert (roles["n2"], roles["n3"]) == ("-", "-")
+
+
+def test_advice_after_the_quick_start_runs_in_a_real_shell_and_starts_no_second_cluster(table, tmp_path, monkeypatch):
+    table.directory = tmp_path / "kv-quickstart"
+    table.enter(STATES["all stopped"], keys=["k"])
+    # The default endpoint may be in use on this machine, so a port that is known to be free stands in for it.
+    (port,) = reserved_ports(1, tmp_path)
+    monkeypatch.setattr(connection_help, "DEFAULT_ENDPOINT", f"127.0.0.1:{port}")
+    monkeypatch.setenv("KV_ENDPOINTS", f"127.0.0.1:{port}")
+    monkeypatch.delenv("KV_CLUSTER_DIR")
+
+    advice = table.attempt("kv get k", WAIT_S).advice
+    script = " && ".join([*advice, "kv get k --timeout 30"])
+    env = environment_with_kv(tmp_path) | {"KV_ENDPOINTS": f"127.0.0.1:{port}"}
+    done = subprocess.run(["sh", "-c", script], env=env, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.endswith("old")

@@ -51,8 +51,7 @@ def take_port(name):
     def step(scene):
         port = scene.cluster.topology.node(name).http_port
         wait_for(lambda: port_is_free(port))
-        # It refuses connections, so no client sends a request to it.
-        scene.cleanup.enter_context(socket.socket()).bind((HOST, port))
+        scene.cleanup.enter_context(socket.create_server((HOST, port)))  # it never responds
 
     return step
 
@@ -72,6 +71,7 @@ ONE = LEVELS[:1]
 NONE = ()
 
 _REMOVE = (command("kv member remove n3"), until_unready("n3"))
+_DOWN = command("kv cluster down")
 _ADD = command("kv cluster add n4")
 
 STATES = {
@@ -84,18 +84,20 @@ STATES = {
     "all paused": State(NONE, (each("pause", "n1", "n2", "n3"),)),
     "one stopped": State(QUORUM, (each("stop", "n3"),)),
     "two stopped": State(ONE, (each("stop", "n1", "n3"),)),
-    "all stopped": State(NONE, (lambda scene: scene.cluster.down(),)),
+    "all stopped": State(NONE, (_DOWN,)),
     "one cut off": State(QUORUM, (cut("n1|n2,n3"),), needs_proxies=True),
     "all cut off": State(ONE, (cut("n1|n2|n3"),), needs_proxies=True),
     "cut off, paused, killed": State(ONE, (cut("n1|n2,n3"), each("pause", "n2"), each("kill", "n3")), True),
     "removed": State(ALL, _REMOVE),
     "removed, one killed": State(ONE, (*_REMOVE, each("kill", "n2"))),
+    "removed, all stopped": State(NONE, (*_REMOVE, _DOWN)),
     "added": State(ALL, (_ADD,)),
     "added, two killed": State(ONE, (_ADD, each("kill", "n3", "n4"))),
     "wiped": State(QUORUM, (wipe("n3"),)),
     "wiped, running": State(QUORUM, (wipe("n3"), each("start", "n3"), until_unready("n3"))),
     "wiped, one killed": State(ONE, (wipe("n3"), each("kill", "n2"))),
+    "wiped, all stopped": State(NONE, (_DOWN, wipe("n3"))),
     "port taken": State(QUORUM, (each("stop", "n3"), take_port("n3"))),
-    "port taken, all stopped": State(NONE, (lambda scene: scene.cluster.down(), take_port("n3"))),
+    "port taken, all stopped": State(NONE, (_DOWN, take_port("n3"))),
     "founder not started": State(NONE, (until_unready("n1"), until_unready("n2")), unstarted=("n3",)),
 }
