@@ -52,20 +52,21 @@ def local_remedies(endpoints: Sequence[str], *, has_responded: bool = False, rec
 
     try:
         cluster = _cluster_at(endpoints)
-        if cluster is None:
+        # If a node has responded although the cluster is stopped, another cluster has taken the port.
+        if cluster is None or (has_responded and _is_stopped(cluster)):
             return []
-        if _is_stopped(cluster):
-            # If a node has responded, the port is in use by another cluster.
-            return [] if has_responded else _local_cluster_advice(endpoints)
         roster = Roster.of(cluster)
     except _UNREADABLE:
         return []
 
+    directory = cluster.topology.directory
     remedies = advice_of(roster.advise_repair(LocalError()))
-    addresses_member = any(name in roster.members for name in _addressed(cluster, endpoints))
-    if reconnect or not addresses_member:
-        connect = connect_command(cluster.topology.directory)
-        remedies.append(Advice("the members have changed; use their endpoints", (connect,)))
+    start_all = cluster_command(directory, "up", *cluster.topology.names)
+    if _is_stopped(cluster) and [remedy.commands for remedy in remedies] == [(start_all,)]:
+        return _local_cluster_advice(endpoints)  # `up` without names also passes over a node that was removed
+
+    if reconnect or set(roster.members).isdisjoint(_addressed(cluster, endpoints)):
+        remedies.append(Advice("the members have changed; use their endpoints", (connect_command(directory),)))
     return remedies
 
 

@@ -54,13 +54,13 @@ class Table:
 
         self._cleanup.callback(lifecycle.destroy, self.directory)
         start = {"start": start_some} if state.unstarted else {}
-        cluster = lifecycle.bring_up(self.directory, 3, proxy=proxies or state.needs_proxies, **start)
+        lifecycle.bring_up(self.directory, 3, proxy=proxies or state.needs_proxies, **start)
         self.shell.follow([connect_command(self.directory)])
 
         for key in () if state.unstarted else keys:
             self.succeed(f"kv put {key} old --level all")
         for step in state.steps:
-            step(Scene(cluster, self.shell, self._cleanup))
+            step(Scene(self.cluster, self.shell, self._cleanup))
 
     def attempt(self, line, limit_s):
         started = time.monotonic()
@@ -94,7 +94,7 @@ def table(tmp_path, monkeypatch, capfd):
     shell = Shell(monkeypatch, capfd)
     with ExitStack() as cleanup:
         yield Table(tmp_path / "a cluster", shell, cleanup)
-    print("\n".join(shell.transcript[-40:]))  # shown if the test has failed
+    print("\n".join(shell.transcript[-12:]))  # shown if the test has failed
 
 
 # -- put, get and delete
@@ -138,7 +138,7 @@ def test_request_is_served_or_its_advice_makes_it_succeed(table, name):
     # A refusal leaves the state as it is, so one cluster does for all requests that get the same advice.
     assert len(set(refused.values())) <= 1, refused
     for advice in set(refused.values()):
-        table.shell.follow(advice)
+        table.shell.follow(advice, nested=state.hides_a_fault)
     for verb, level in refused:
         assert_served(table, verb, level, has_old_keys=not state.unstarted)
 
@@ -252,7 +252,7 @@ def test_subcommand_does_its_job_or_its_advice_makes_it_succeed(table, name, sub
 
     result = table.repeat(line, until=lambda result: result.code == 0 or result.advice)
     if result.code != 0:
-        table.shell.follow(result.advice)
+        table.shell.follow(result.advice, nested=state.hides_a_fault)
         result = table.succeed(line)
 
     assert SUBCOMMANDS[subcommand](table, before, result)

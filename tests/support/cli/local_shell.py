@@ -43,7 +43,11 @@ class Shell:
             self._monkeypatch.setenv(*variable.split("=", 1))
         return result
 
-    def follow(self, advice):
-        """Run the advised commands. Each must succeed."""
+    def follow(self, advice, *, nested=False):
+        """Run the advised commands. Each must succeed; with `nested`, after its own advice at the latest."""
         for line in advice:
-            assert self.run(line).code == 0, f"the advised command has failed: {line}"
+            result = self.run(f"{line} -o json" if nested else line)
+            if nested and result.advice:
+                self.follow([*result.advice, line])
+            else:
+                assert result.code == 0, f"the advised command has failed: {line}"

@@ -13,12 +13,16 @@ LEVELS = ("one", "quorum", "all")
 
 
 class State(NamedTuple):
-    """`steps` lead there from a healthy cluster. Each gets a `Scene`. `levels` are still served."""
+    """`steps` lead there from a healthy cluster. Each gets a `Scene`. `levels` are still served.
+
+    `hides_a_fault`: only running members can tell that something more is wrong, so the advised `up` has advice too.
+    """
 
     levels: tuple[str, ...]
     steps: tuple[Callable, ...] = ()
     needs_proxies: bool = False
     unstarted: tuple[str, ...] = ()
+    hides_a_fault: bool = False
 
 
 class Scene(NamedTuple):
@@ -96,7 +100,7 @@ STATES = {
     "wiped": State(QUORUM, (wipe("n3"),)),
     "wiped, running": State(QUORUM, (wipe("n3"), each("start", "n3"), until_unready("n3"))),
     "wiped, one killed": State(ONE, (wipe("n3"), each("kill", "n2"))),
-    "wiped, all stopped": State(NONE, (_DOWN, wipe("n3"))),
+    "wiped, all stopped": State(NONE, (_DOWN, wipe("n3")), hides_a_fault=True),
     "port taken": State(QUORUM, (each("stop", "n3"), take_port("n3"))),
     "port taken, all stopped": State(NONE, (_DOWN, take_port("n3"))),
     "founder not started": State(NONE, (until_unready("n1"), until_unready("n2")), unstarted=("n3",)),
