@@ -71,6 +71,9 @@ class Table:
     def succeed(self, line, codes=(0,)):
         return self.repeat(line, until=lambda result: result.code in codes)
 
+    def succeed_or_get_advice(self, line):
+        return self.repeat(line, until=lambda result: result.code == 0 or result.advice)
+
     def repeat(self, line, until, limit_s=WAIT_S):
         return wait_for(lambda: until(result := self.attempt(line, limit_s)) and result)
 
@@ -250,11 +253,13 @@ def test_subcommand_does_its_job_or_its_advice_makes_it_succeed(table, name, sub
         assert table.conditions() == conditions
         return
 
-    result = table.repeat(line, until=lambda result: result.code == 0 or result.advice)
-    if result.code != 0:
-        table.shell.follow(result.advice, nested=state.hides_a_fault)
-        result = table.succeed(line)
+    result = table.succeed_or_get_advice(line)
+    for _ in range(2 if state.hides_a_fault else 1):
+        if result.code != 0:
+            table.shell.follow(result.advice, nested=state.hides_a_fault)
+            result = table.succeed_or_get_advice(line)
 
+    assert result.code == 0, "the advice has not helped"
     assert SUBCOMMANDS[subcommand](table, before, result)
 
 
