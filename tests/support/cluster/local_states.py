@@ -94,7 +94,7 @@ STATES = {
     "cut off, paused, killed": State(ONE, (cut("n1|n2,n3"), each("pause", "n2"), each("kill", "n3")), True),
     "removed": State(ALL, _REMOVE),
     "removed, one killed": State(ONE, (*_REMOVE, each("kill", "n2"))),
-    "removed, all stopped": State(NONE, (*_REMOVE, _DOWN)),
+    "removed, all stopped": State(NONE, (*_REMOVE, _DOWN), hides_a_fault=True),
     "added": State(ALL, (_ADD,)),
     "added, two killed": State(ONE, (_ADD, each("kill", "n3", "n4"))),
     "wiped": State(QUORUM, (wipe("n3"),)),
