@@ -37,7 +37,7 @@ def add(cluster: Cluster, connect: Connect, name: str | None, timeout_s: float) 
 
     with connect(_endpoints(roster, without=name)) as client:
         listed = {member.name: member for member in client.cluster().members}
-        if name in roster.lost:
+        if name in roster.lost and name in listed:
             client.remove_member(name, force=True)
             del listed[name]
         elif name in listed and (listed[name].voter or name not in roster.members):
@@ -94,8 +94,8 @@ def _require_majority(cluster: Cluster, name: str | None) -> Roster:
     roster = Roster.of(cluster)
     if not roster.has_majority:
         problem = f"there is {roster.describe_majority()}"
-    elif all(map(roster.is_cut_off, roster.voters_up)):
-        problem = "no majority is connected"
+    elif not _endpoints(roster, without=None):
+        problem = "no node of this directory reaches a majority"
     else:
         return roster
     error = NotReady(f"members change only in a running cluster, and {problem}. Nothing was changed")

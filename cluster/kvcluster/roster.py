@@ -147,10 +147,18 @@ class Roster:
 
     @property
     def lost(self) -> list[str]:
-        """The members that have lost their data: the `refused` ones, and stopped voters whose directory is empty."""
-        has_had_election = self._newest_view.get("term", 0) > 0
-        wiped = [name for name in self.voters if name in self.down and not self.topology.has_data(name)]
-        return [name for name in self.members if name in self.refused or (has_had_election and name in wiped)]
+        """The members that have lost their data: the `refused` ones, and stopped voters whose data is gone."""
+        return [name for name in self.members if name in self.refused or self._is_wiped(name)]
+
+    def _is_wiped(self, name: str) -> bool:
+        topology = self.topology
+        if self.conditions[name] == "running" or name not in self.voters or topology.has_data(name):
+            return False
+
+        # A founder that has never started has no data either.
+        if self._newest_view is not _NO_MEMBERS:
+            return bool(self._newest_view["term"])  # the first election needed all founders
+        return topology.log_path(name).exists() and any(map(topology.has_data, topology.names))
 
     @property
     def down(self) -> list[str]:
@@ -208,17 +216,29 @@ class Roster:
 
     def advise_repair(self, error: E, *, ignore: Collection[str] = ()) -> E:
         """Add the advice that brings back all members but those to `ignore`, and return `error`."""
-        if self.cut_links:
-            heal = cluster_command(self.topology.directory, "heal")
-            advise(error, "links between the nodes are cut; restore them", heal)
-        return self.advise_start(error, [name for name in (*self.down, *self.refused) if name not in ignore])
+        self._advise_heal(error)
+        return self._advise_nodes(error, [name for name in (*self.down, *self.refused) if name not in ignore])
 
     def advise_start(self, error: E, names: Collection[str]) -> E:
         """Add the advice that makes these nodes running members, and return `error`."""
+        if any(name in self.lost or name in self.removed for name in names):
+            # To join again, a node needs a majority of the others.
+            self._advise_heal(error)
+            if not self.has_majority:
+                names = list(dict.fromkeys([*self.down, *names]))
+        return self._advise_nodes(error, names)
+
+    def _advise_heal(self, error: BaseException) -> None:
+        if self.cut_links:
+            heal = cluster_command(self.topology.directory, "heal")
+            advise(error, "links between the nodes are cut; restore them", heal)
+
+    def _advise_nodes(self, error: E, names: Collection[str]) -> E:
         directory = self.topology.directory
         lost = [name for name in names if name in self.lost]
         removed = [name for name in names if name in self.removed]
         stopped = [name for name in names if name not in lost + removed]
+
         dead = [name for name, condition in self.conditions.items() if condition in ("dead", "stopped")]
         if taken := taken_ports(self.topology, [name for name in stopped if name in dead]):
             advise(error, f"{', '.join(stopped)} cannot start while port {taken[0]} is in use")

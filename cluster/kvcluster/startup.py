@@ -31,7 +31,8 @@ def up(cluster: Cluster, timeout_s: float, names: Sequence[str] = (), *, new_por
     launch(cluster, targets)
 
     roster = wait(cluster, targets, timeout_s, needs_majority=not names)
-    _require_members(roster, names)
+    if set(names).isdisjoint(roster.members):  # a removal may show only now. It does not spoil the start of the others
+        _require_members(roster, names)
     if not roster.has_majority:
         cluster.report(f"{roster.describe_majority()}. Until then only --level one works")
 

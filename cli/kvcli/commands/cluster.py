@@ -25,7 +25,6 @@ from kvcli.help.local_cluster import (
 from kvcli.help.pages import Group, group
 from kvcli.options import global_options, output_flag, output_mode
 from kvcli.output import Mode
-from kvcli.parsing.seconds import Seconds
 from kvcluster import folders
 from kvcluster.advice import advise, cluster_command
 from kvstore import limits
@@ -49,15 +48,6 @@ _dir_option = click.option(
     show_default=True,
     callback=_none_if_default,
     help="Directory of the cluster. If the default has none, that of the quick start is used.",
-)
-_wait_option = click.option(
-    "--wait",
-    "wait_s",
-    metavar="SECONDS",
-    type=Seconds(0, 600),
-    default=30,
-    show_default=True,
-    help="How long to wait until nodes are ready.",
 )
 
 
@@ -95,7 +85,7 @@ for _command in (*cluster_members.COMMANDS, *cluster_hosts.COMMANDS):
 @click.option("--tls", is_flag=True, help="Use TLS, with a CA created in the cluster's directory.")
 @click.option("--new-ports", is_flag=True, help="Replace ports that other programs have taken.")
 @_dir_option
-@_wait_option
+@cluster_members.wait_option
 @global_options
 def up(
     names: tuple[str, ...], nodes: int | None, new_ports: bool, directory: Path | None, wait_s: float, **features: Any
@@ -229,7 +219,7 @@ def resume(nodes: tuple[str, ...], directory: Path | None) -> None:
 @cluster.command()
 @click.argument("nodes", metavar="NODE...", nargs=-1, required=True, shell_complete=completing.nodes)
 @_dir_option
-@_wait_option
+@cluster_members.wait_option
 @global_options
 def restart(nodes: tuple[str, ...], directory: Path | None, wait_s: float) -> None:
     """Restart nodes one at a time, waiting until each is ready.

@@ -31,26 +31,28 @@ _dir_option = click.option(
     type=click.Path(path_type=Path, file_okay=False),
     help="Directory of the cluster: by default that of 'kv cluster init' if there is one, else as for 'up'.",
 )
-
-
-@command(short_help="Add a member.")
-@click.argument("host", metavar="[NAME]", required=False)
-@_dir_option
-@click.option(
+wait_option = click.option(
     "--wait",
     "wait_s",
     metavar="SECONDS",
     type=Seconds(0, 600),
     default=30,
     show_default=True,
-    help="How long to wait until a node on this machine votes.",
+    help="How long to wait until nodes are ready.",
 )
+
+
+@command(short_help="Add a member.")
+@click.argument("host", metavar="[NAME]", required=False)
+@_dir_option
+@wait_option
 @global_options
 def add(host: str | None, directory: Path | None, wait_s: float) -> None:
     """Add a member to the running cluster. It counts in no majority until it has caught up.
 
-    On this machine, this starts a node, by default with the first unused name of n1, n2, ... NAME may also be a node
-    that was removed by 'kv member remove', or has lost its data. A cluster with --proxy takes no new node.
+    On this machine, this starts a node and waits until it votes. NAME is by default the first unused of n1, n2 and so
+    on. It may also be a node that was removed by 'kv member remove', or has lost its data. A cluster with --proxy takes
+    no new node.
 
     On separate hosts, give HOST or NAME=HOST. This writes its bundle, for 'kv cluster apply'.
     """
@@ -84,7 +86,7 @@ def add(host: str | None, directory: Path | None, wait_s: float) -> None:
 @global_options
 def remove(name: str, force: bool, directory: Path | None) -> None:
     """Remove the member NAME from the running cluster. On this machine, this also stops the node and deletes its data.
-    On separate hosts, it leaves the profile and the Prometheus job.
+    For separate hosts, it also updates the profile and the Prometheus job.
 
     Refused if NAME is unreachable: it may hold the only copy of writes at level one, which --force gives up.
     """

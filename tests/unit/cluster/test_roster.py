@@ -40,8 +40,12 @@ def wipe(topology, *names):
 
 
 def advised(roster):
+    return commands_of(roster.advise_repair(Exception()))
+
+
+def commands_of(error):
     """The subcommands of the advice, without `kv cluster` and --dir."""
-    commands = [command for line in advice_of(roster.advise_repair(Exception())) for command in line.commands]
+    commands = [command for line in advice_of(error) for command in line.commands]
     return [command.removeprefix("kv cluster ").partition(" --dir")[0] for command in commands]
 
 
@@ -117,6 +121,22 @@ def test_first_election_needs_every_founder(topology, term, has_majority):
     three = roster(topology, view("n1", "n1 n2 n3 n4", term=term), dead="n4")
     assert three.has_majority == has_majority
     assert advised(three) == (["add n4"] if term else ["up n4"])
+
+
+def test_stopped_cluster_shows_lost_data_only_for_a_node_that_has_run(topology):
+    wipe(topology, "n3", "n4")
+    topology.log_path("n4").touch()
+    stopped = roster(topology, dead="n1 n2 n3 n4")
+    assert advised(stopped) == ["up n1 n2 n3", "add n4"]
+
+    wipe(topology, "n1", "n2")
+    assert advised(stopped) == ["up n1 n2 n3 n4"]
+
+
+@pytest.mark.parametrize(("dead", "commands"), [("n3", ["add n4"]), ("n2 n3", ["up n2 n3", "add n4"])])
+def test_removed_node_needs_only_a_majority_to_join_again(topology, dead, commands):
+    removed = roster(topology, view("n1", "n1 n2 n3"), dead=dead, not_ready={"n4": REMOVED})
+    assert commands_of(removed.advise_start(Exception(), ["n4"])) == commands
 
 
 def test_learner_counts_in_no_majority_and_has_no_data_to_lose(topology):
