@@ -170,6 +170,20 @@ async def test_each_pipelined_write_is_authorized_and_logged(node: AuditFixture)
     ]
 
 
+async def test_each_pipelined_put_at_level_one_is_authorized_and_logged(node: AuditFixture) -> None:
+    conn = await node.connect_redis("r-write")
+    conn.writer.write(b"KV.LEVEL one\r\nSETEX a/1 5 v\r\nSETEX b/1 5 v\r\nSET a/2 v EX 5\r\nSET b/2 v EX 5\r\n")
+    for _ in range(5):
+        await conn.read()
+
+    assert (await node.logged("what", "code", "keys", "level"))[-4:] == [
+        ("SETEX", None, ["a/1"], "one"),
+        ("SETEX", "NOPERM", ["b/1"], "one"),
+        ("SET", None, ["a/2"], "one"),
+        ("SET", "NOPERM", ["b/2"], "one"),
+    ]
+
+
 async def test_redis_entries_name_the_database(node: AuditFixture) -> None:
     conn = await node.connect_redis("root")
     for words in ("FLUSHDB", "SELECT 7", "FLUSHDB", "KEYS *", "FLUSHALL"):

@@ -189,6 +189,17 @@ def test_pipelined_puts_share_a_sync(site, form):
     assert write_all.call_count <= 5  # the network may split the pipeline
 
 
+def test_pipeline_is_split_at_the_size_limit_of_a_batch(site, monkeypatch):
+    monkeypatch.setattr(limits, "REDIS_RUN_BYTES_MAX", 250)
+    with patch.object(LocalWrites, "write_all", autospec=True, side_effect=LocalWrites.write_all) as write_all:
+        assert redis(site, *[f"SETEX k 5 {'v' * 80}"] * 9) == [b"OK"] * 9
+    assert max(len(ops) for (_, _, ops, _), _ in write_all.call_args_list) == 2
+
+
+def test_transaction_is_refused_although_its_command_works_at_level_one(site):
+    assert redis(site, "MULTI", "SETEX k 5 1")[1].startswith("LEVELONE a write in a transaction needs a majority")
+
+
 def test_refused_command_keeps_its_place_in_a_pipeline(site):
     replies = redis(site, "SET a 1 EX 5", "SET b 1 EX 0", "SET c 1 EX 5", "SETEX d 5", "MGET a b c d")
     assert [reply == b"OK" for reply in replies[:4]] == [True, False, True, False]

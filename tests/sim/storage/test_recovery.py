@@ -9,7 +9,7 @@ from msgspec import structs
 
 from kvstore import limits
 from kvstore.encryption.envelope import NO_KEYS
-from kvstore.model import commands
+from kvstore.model import commands, steps
 from kvstore.model.commands import ClockReading, HintedDelete, HintedPutTtl, Origin
 from kvstore.model.features import FEATURE_LEVEL, HINT_TTL, LEVEL
 from kvstore.model.membership import Configuration
@@ -218,6 +218,17 @@ def test_pending_time_to_live_loses_no_time_from_before_its_write(disk):
 
     machine = recover_state(disk, ["n1"], wall_ms=written_ms).machine
     assert remaining_ms_after_start(machine, b"y", written_ms) == hour_ms
+
+
+def test_pending_time_to_live_does_not_hide_the_downtime_from_older_keys(disk):
+    hour_ms = 3_600_000
+    written_ms = STAMP.ms + 10 * hour_ms
+    older = commands.atomic_batch((), [steps.Put((b"older",), b"v", 12 * hour_ms)])
+    member = Member(disk, "n1").append(commands.encode([older], STAMP, ClockReading(0)), term=1)
+    member.accept(expiring_hint("y", written_ms)).close()
+
+    machine = recover_state(disk, ["n1"], wall_ms=written_ms).machine
+    assert remaining_ms_after_start(machine, b"older", written_ms) == pytest.approx(2 * hour_ms, abs=5_000)
 
 
 def test_copy_of_an_applied_write_is_recognized_in_a_batch_with_a_time_to_live(disk):
