@@ -117,6 +117,22 @@ def test_first_refresh_of_a_restarted_member_counts_the_subscribers_of_the_other
     assert counted(cluster, "n3", in_worker=False, refresh=True) == 1_000
 
 
+def test_member_that_loses_power_during_a_report_gets_all_subscribers_again(cluster):
+    subscribe(cluster, "n1", in_worker=False, count=1)
+    assert counted(cluster, "n3", refresh=True) == 1
+
+    cluster.power_off("n3")
+    subscribe(cluster, "n1", in_worker=False, count=1, channels=[b"%d" % number for number in range(1_000)])
+    cluster.run_for(0.02)
+    cluster.start("n3")
+    run_until(cluster, lambda: cluster.node("n3") is not None)
+
+    assert counted(cluster, "n3", in_worker=False, refresh=True) == 1_001
+    subscribe(cluster, "n1", in_worker=False, count=0)
+    cluster.run_for(DROPPED_WITHIN_S)
+    assert counted(cluster, "n3") == 1_000
+
+
 def test_restarted_member_does_not_wait_for_a_member_that_has_stopped(cluster):
     cluster.kill("n2")
     restart(cluster, "n3")
