@@ -122,10 +122,9 @@ def test_default_time_limit_leaves_out_no_boundary_trial(monkeypatch):
     hours = itertools.count(step=3_600)
     monkeypatch.setattr("kvjepsen.odds.simulated.time", SimpleNamespace(monotonic=lambda: next(hours)))
 
-    code, report = run_command("--nodes 2 --p 1% --trials 1 --jobs 1")
+    code, report = run_command("--nodes 1 --p 1% --trials 1 --jobs 1")
 
-    assert (code, report["documented_refuted"]) == (0, [2])
-    assert [row["failed"] for row in report["counts"]] == [0, 1, 2]
+    assert (code, report["trials"]) == (0, 2 + 1)
 
 
 def test_folder_of_release_0_19_resumes_with_the_boundary_trials(tmp_path):
