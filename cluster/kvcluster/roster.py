@@ -216,25 +216,17 @@ class Roster:
 
     def advise_repair(self, error: E, *, ignore: Collection[str] = ()) -> E:
         """Add the advice that brings back all members but those to `ignore`, and return `error`."""
-        self._advise_heal(error)
-        return self._advise_nodes(error, [name for name in (*self.down, *self.refused) if name not in ignore])
+        return self.advise_start(error, [name for name in (*self.down, *self.refused) if name not in ignore])
 
     def advise_start(self, error: E, names: Collection[str]) -> E:
         """Add the advice that makes these nodes running members, and return `error`."""
-        if any(name in self.lost or name in self.removed for name in names):
-            # To join again, a node needs a majority of the others.
-            self._advise_heal(error)
-            if not self.has_majority:
-                names = list(dict.fromkeys([*self.down, *names]))
-        return self._advise_nodes(error, names)
-
-    def _advise_heal(self, error: BaseException) -> None:
-        if self.cut_links:
-            heal = cluster_command(self.topology.directory, "heal")
-            advise(error, "links between the nodes are cut; restore them", heal)
-
-    def _advise_nodes(self, error: E, names: Collection[str]) -> E:
         directory = self.topology.directory
+        if self.cut_links:
+            advise(error, "links between the nodes are cut; restore them", cluster_command(directory, "heal"))
+
+        must_join = any(name in self.lost or name in self.removed for name in names)
+        if must_join and not self.has_majority:  # a node joins only with a majority of the others
+            names = list(dict.fromkeys([*self.down, *names]))
         lost = [name for name in names if name in self.lost]
         removed = [name for name in names if name in self.removed]
         stopped = [name for name in names if name not in lost + removed]

@@ -50,7 +50,12 @@ def restart(cluster: Cluster, timeout_s: float, names: Sequence[str]) -> None:
     for group in [down, *running] if down else running:
         for name in group:
             cluster.stop(name)
-        launch(cluster, group)
+        try:
+            launch(cluster, group)
+        except PortTaken as error:
+            if not roster.has_majority:
+                roster.advise_repair(error, ignore=group)
+            raise
         roster = wait(cluster, group, timeout_s, needs_majority=False)
 
     if not roster.has_majority:
@@ -69,16 +74,14 @@ def wait(cluster: Cluster, names: Sequence[str], timeout_s: float, *, needs_majo
         members = [name for name in names if name in roster.members]
         cluster.check_alive(members)
 
-        for name in list(waiting):
-            if name not in members:
-                waiting.remove(name)
-            elif name not in roster.not_ready and name not in roster.down:
-                waiting.remove(name)
+        reasons = {name: reason for name in waiting if name in members and (reason := _obstacle(roster, name))}
+        for name in waiting:
+            if name in members and name not in reasons:
                 cluster.report(f"{name} is ready at {cluster.topology.node(name).http}")
+        waiting = list(reasons)
         if not waiting:
             return roster
 
-        reasons = {name: roster.not_ready.get(name, "is paused") for name in waiting}
         if not any(reason.startswith(probe.NO_RESPONSE) for reason in reasons.values()):
             if refused := [name for name in waiting if name in roster.refused]:
                 lost = "has lost its" if len(refused) == 1 else "have lost their"
@@ -91,6 +94,14 @@ def wait(cluster: Cluster, names: Sequence[str], timeout_s: float, *, needs_majo
         if time.monotonic() >= deadline:
             raise roster.advise_repair(cluster.timeout_error(reasons, timeout_s))
         time.sleep(_POLL_S)
+
+
+def _obstacle(roster: Roster, name: str) -> str | None:
+    """Why the member is not ready; None if it is."""
+    if name in roster.down:
+        return "is not running"
+    # For a few seconds after a partition, a node that is cut off still reports that it is ready.
+    return roster.not_ready.get(name) or ("is cut off" if roster.is_cut_off(name) else None)
 
 
 def _require_members(roster: Roster, names: Sequence[str]) -> None:

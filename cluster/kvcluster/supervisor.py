@@ -424,8 +424,9 @@ class Cluster:
         command = self._command_line(name)
         if name != PROXIES_PROCESS and not alone:
             command += self._peer_options(name)
-            if not join and not self.topology.has_data(name):
-                from kvcluster import node_data  # imports much of the server, so only where it is needed
+            with_data = list(filter(self.topology.has_data, self.topology.names))
+            if not join and with_data and name not in with_data:
+                from kvcluster import node_data  # slow to import, and rarely needed
 
                 node_data.prepare_to_join(self.topology, name)
 

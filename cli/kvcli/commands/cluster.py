@@ -321,14 +321,16 @@ def _open_to_stop(directory: Path) -> "Cluster":
 def _open_with_proxies(directory: Path | None) -> "Cluster":
     """Open the cluster. Raises NoProxies if it has link proxies that do not run."""
     from kvcluster.faults import NoProxies
+    from kvcluster.roster import Roster
     from kvcluster.topology import PROXIES_PROCESS
 
     directory = find_directory(directory)
     local_cluster = open_cluster(directory)
     if local_cluster.topology.links and local_cluster.state(PROXIES_PROCESS) == "dead":
-        has_nodes = local_cluster.dead_nodes() != local_cluster.topology.names
-        subject = f"the link proxies of {directory} are" if has_nodes else f"the cluster in {directory} is"
-        raise advise(NoProxies(f"{subject} not running"), "to start again", cluster_command(directory, "up"))
+        if local_cluster.dead_nodes() == local_cluster.topology.names:
+            raise Roster.of(local_cluster).advise_repair(NoProxies(f"the cluster in {directory} is not running"))
+        error = NoProxies(f"the link proxies of {directory} are not running")
+        raise advise(error, "start them", cluster_command(directory, "up"))
     return local_cluster
 
 

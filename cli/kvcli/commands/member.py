@@ -47,7 +47,7 @@ def add(name: str, peer: str) -> None:
     """Add the member NAME, with the peer address HOST:PORT.
 
     It joins as a learner and is promoted to voter once it has caught up. Start it afterwards with an empty data
-    directory and --join URL, the HTTP address of any member. For a cluster of 'kv cluster init', use 'kv cluster add'.
+    directory and --join URL, the HTTP address of any member. For a cluster of 'kv cluster', use 'kv cluster add'.
 
     A removed member that is added again, with the same name and address, may keep its data directory.
     """

@@ -227,7 +227,6 @@ def test_partition_and_stopped_proxies_are_named_at_once(start):
         assert "--proxy" in shell.stderr
 
     faults.partition(shell.cluster.topology, "n1|n2")
-    shell.run("kill n2")
     shell.run(f"up {FOREVER}", code=4)
     shell.follow_advice()
     shell.run("up")

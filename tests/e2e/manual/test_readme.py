@@ -57,7 +57,7 @@ def test_the_tour_runs_from_top_to_bottom(tmp_path: Path) -> None:
     assert "killed the leader, n" in failover
     assert "still held" in failover
     assert "added n5" in grown
-    assert "level one" in grown
+    assert "pending, receipt n" in grown
     assert "level quorum, acknowledged by 3 (3 needed)" in grown
     assert "exit code 4: refused" in grown
     assert "exit code 4" in minority
