@@ -1,6 +1,6 @@
 """The table of the requests that trials send: each kind, in each protocol that has it, with the levels that it takes.
 
-A row is named PROTOCOL/KIND, such as `redis/hash write`. It says what the request does to its key, and probes.py judges
+A row is named PROTOCOL/KIND, such as `redis/list write`. It says what the request does to its key, and probes.py judges
 it by that alone. No key is the prefix of another, so a range with `$key` as its prefix has only that key.
 """
 
@@ -42,7 +42,7 @@ class Content(Enum):
 
 @dataclass(frozen=True)
 class Kind:
-    """A row of the table. `holds` is the type of its key."""
+    """A row of the table. `holds` is the type of its key, or "" if only the outcome is judged."""
 
     name: str
     levels: tuple[str, ...]
@@ -101,8 +101,8 @@ def _unchecked(name: str, levels: tuple[str, ...], request: Request, holds: str 
     return Write(name, levels, request, holds, before=Content.OLD if holds else Content.ABSENT, after=None)
 
 
-def _batch(operation: str, *, adds_level: bool = True) -> Http:
-    return Http("POST /v1/batch", f'{{"ops": [{{"key": "$key", {operation}}}]}}', adds_level=adds_level)
+def _batch(operation: str) -> Http:
+    return Http("POST /v1/batch", f'{{"ops": [{{"key": "$key", {operation}}}]}}')
 
 
 _ONE: Final = ("one",)
@@ -119,7 +119,16 @@ _SWAP: Final = Http(
     '{"compare": [{"key": "$key", "target": "value", "to": "$old"}], '
     '"then": [{"op": "put", "key": "$key", "value": "$new"}]}',
 )
+_MIXED_BATCH: Final = Http(
+    "POST /v1/batch",
+    '{"ops": [{"op": "put", "key": "$key-other", "value": "$old", "level": "one"}, '
+    '{"op": "put", "key": "$key", "value": "$new", "level": "$level"}]}',
+    adds_level=False,
+)
+_GRANT: Final = Http("POST /v1/leases", '{"ttl_seconds": 3600}', adds_level=False)
+_SESSION: Final = Http("POST /v1/sessions", adds_level=False)
 _UNLOCK: Final = 'if redis.call("get",KEYS[1]) == ARGV[1] then return redis.call("del",KEYS[1]) else return 0 end'
+_ETCD_GRANT: Final = Etcd("lease/grant", '{"TTL": 3600}')
 _ETCD_PUT: Final = '{"key": "$key64", "value": "$new64"}'
 _ETCD_GET: Final = '{"key": "$key64", "serializable": $serializable}'
 _ETCD_CREATE: Final = (
@@ -130,6 +139,10 @@ _ETCD_CREATE: Final = (
 PUT: Final = Write("http/put", LEVELS, _PUT)
 """The plain put. Its outcomes are those from which the availability of each level is computed."""
 DELETE: Final = _delete("http/delete", LEVELS, _DELETE)
+LATER_DELETE: Final = Write(
+    "http/delete with KV-Stamp", _QUORUM, Http("DELETE /v1/kv/$key", header="KV-Stamp: $stamp"), after=Content.ABSENT
+)
+"""It follows a write that is pending at a dead node, so it is not in the table."""
 READ: Final = Read("http/read", LEVELS, Http("GET /v1/kv/$key"))
 BACKUP: Final = Read("http/backup", _ONE_QUORUM, Http("GET /v1/snapshot"), "")
 SETTING: Final = _unchecked(
@@ -147,12 +160,12 @@ WRITES: Final = (
     Write("http/conditional put", _QUORUM_ALL, Http("PUT /v1/kv/$key", "$new", "If-None-Match: *")),
     _delete("http/conditional delete", _QUORUM_ALL, Http("DELETE /v1/kv/$key", header="If-Match: *")),
     Write("http/ttl", LEVELS, Http("PUT /v1/kv/$key?ttl_seconds=3600", "$new")),
-    Write("http/lease", _QUORUM_ALL, Http("PUT /v1/kv/$key?lease=$lease", "$new", on_lease=True)),
+    Write("http/lease", _QUORUM_ALL, Http("PUT /v1/kv/$key?lease=$id", "$new", needs=_GRANT)),
+    Write("http/put in a session", _QUORUM_ALL, Http("PUT /v1/kv/$key", "$new", "KV-Session: $id/1/1", needs=_SESSION)),
     Write("http/batch put", LEVELS, _batch('"op": "put", "value": "$new"')),
     Write("http/batch ttl", LEVELS, _batch('"op": "put", "value": "$new", "ttl_seconds": 3600')),
     _delete("http/batch delete", LEVELS, _batch('"op": "delete"')),
-    Write("http/batch put with its own level", LEVELS,
-          _batch('"op": "put", "value": "$new", "level": "$level"', adds_level=False)),
+    Write("http/batch of mixed levels", LEVELS, _MIXED_BATCH),
     _replace("http/transaction", _QUORUM_ALL, _SWAP),
     _delete("http/range delete", _QUORUM_ALL, Http("DELETE /v1/kv?prefix=$key")),
     _delete("http/keys delete", _QUORUM_ALL, Http("DELETE /v1/keys?prefix=$key"), "hash"),
@@ -180,17 +193,22 @@ WRITES: Final = (
     Write("redis/put", LEVELS, Redis("SET $key $new")),
     _delete("redis/delete", LEVELS, Redis("DEL $key")),
     _delete("redis/unlink", LEVELS, Redis("UNLINK $key")),
+    Write("redis/put after a change of level", LEVELS,
+          Redis("KV.LEVEL one; KV.LEVEL $level; SET $key $new", adds_level=False)),
+    Write("redis/put after READONLY", _QUORUM_ALL, Redis("READONLY; SET $key $new")),
+    Write("redis/pipeline", _QUORUM_ALL, Redis("INCR $key-other; APPEND $key $new")),
     Write("redis/conditional put", _QUORUM_ALL, Redis("SET $key $new NX")),
     Write("redis/ttl", LEVELS, Redis("SET $key $new EX 3600")),
     Write("redis/ttl in milliseconds", LEVELS, Redis("SET $key $new PX 3600000")),
-    Write("redis/SETEX", LEVELS, Redis("SETEX $key 3600 $new")),
-    Write("redis/PSETEX", LEVELS, Redis("PSETEX $key 3600000 $new")),
+    Write("redis/setex", LEVELS, Redis("SETEX $key 3600 $new")),
+    Write("redis/psetex", LEVELS, Redis("PSETEX $key 3600000 $new")),
     Write("redis/multiple put", _QUORUM_ALL, Redis("MSET $key $new")),
     Write("redis/increment", _QUORUM_ALL, Redis("INCR $key"), "counter", after=Content.PRESENT),
     _delete("redis/read and delete", _QUORUM_ALL, Redis("GETDEL $key")),
     _unchecked("redis/expire", _QUORUM_ALL, Redis("EXPIRE $key 3600"), "string"),
     _unchecked("redis/bit write", _QUORUM_ALL, Redis("SETBIT $key 1 1")),
     Write("redis/transaction", _QUORUM_ALL, Redis("MULTI; SET $key $new NX; EXEC")),
+    Write("redis/transaction with WATCH", _QUORUM_ALL, Redis("WATCH $key-other; MULTI; SET $key $new; EXEC")),
     _delete("redis/script", _QUORUM_ALL, Redis(f"EVAL '{_UNLOCK}' 1 $key $old")),
     Write("redis/collection", _QUORUM_ALL, Redis("HSET $key field $new"), "hash"),
     Write("redis/list write", _QUORUM_ALL, Redis("RPUSH $key $new"), "list"),
@@ -213,7 +231,7 @@ WRITES: Final = (
     _delete("etcd/delete", _QUORUM, Etcd("kv/deleterange", '{"key": "$key64"}')),
     _delete("etcd/range delete", _QUORUM, Etcd("kv/deleterange", '{"key": "$key64", "range_end": "$end64"}')),
     Write("etcd/lease", _QUORUM,
-          Etcd("kv/put", '{"key": "$key64", "value": "$new64", "lease": $lease}', on_lease=True)),
+          Etcd("kv/put", '{"key": "$key64", "value": "$new64", "lease": $id}', needs=_ETCD_GRANT)),
     Write("etcd/transaction", _QUORUM, Etcd("kv/txn", _ETCD_CREATE)),
     Write("etcd/gRPC put", _QUORUM, Grpc("Put", _ETCD_PUT)),
     Write("etcd/gRPC transaction", _QUORUM, Grpc("Txn", _ETCD_CREATE)),
@@ -231,6 +249,7 @@ READS: Final = (
     Read("http/usage", _ONE_QUORUM, Http("GET /v1/usage?prefix=$key"), mark='"keys":1', shows_pending=False),
     Read("http/events", _ONE_QUORUM, Http("GET /v1/streams/$key"), "stream"),
     BACKUP,
+    Read("http/streamed range", _ONE_QUORUM, Http("GET /v1/kv?prefix=$key", header="Accept: application/x-ndjson"), ""),
     Read("http/read with min_revision", _ONE, Http("GET /v1/kv/$key?min_revision=$revision"), follows="quorum"),
     Read("http/read with KV-Stamp", _QUORUM, Http("GET /v1/kv/$key", header="KV-Stamp: $stamp"), follows="one"),
     # Only a majority can tell a node that it is this fresh, so the rules for QUORUM apply.
@@ -241,6 +260,7 @@ READS: Final = (
     Read("redis/read after READONLY", _ONE, Redis("READONLY; GET $key", adds_level=False)),
     Read("redis/read after READWRITE", _QUORUM, Redis("READONLY; READWRITE; GET $key")),
     Read("redis/multiple read", LEVELS, Redis("MGET $key")),
+    Read("redis/pipeline read", LEVELS, Redis("EXISTS $key; GET $key")),
     Read("redis/exists", LEVELS, Redis("EXISTS $key"), mark="1"),
     Read("redis/transaction read", LEVELS, Redis("MULTI; GET $key; EXEC")),
     Read("redis/keys", _ONE_QUORUM, Redis("KEYS $key*"), mark="$key"),

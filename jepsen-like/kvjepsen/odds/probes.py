@@ -18,7 +18,19 @@ from functools import partial
 from itertools import islice
 from typing import Final, Protocol
 
-from kvjepsen.odds.kinds import DELETE, PUT, READ, SETTING, SETTING_NAME, Content, Kind, Read, Write, restore_request
+from kvjepsen.odds.kinds import (
+    DELETE,
+    LATER_DELETE,
+    PUT,
+    READ,
+    SETTING,
+    SETTING_NAME,
+    Content,
+    Kind,
+    Read,
+    Write,
+    restore_request,
+)
 from kvjepsen.odds.plan import LEVELS, is_available
 from kvjepsen.odds.protocols import Call, Http, Listener, Reply, Request, Streams
 from kvjepsen.odds.write import ATTEMPT_ERRORS, CONNECTION_REFUSED, NO_RESPONSE, Attempt, failed_attempt
@@ -75,6 +87,7 @@ class Probe:
     attempt: Attempt | None = None
     reply: Reply | None = None
     is_committed: bool = False  # its error says that it took effect
+    superseded_by: "Probe | None" = None
 
     def __str__(self) -> str:
         return f"{self.kind.name} at {self.level.upper()}"
@@ -143,6 +156,8 @@ class Probes:
             await self._send(probe, probe.kind.request, timeout_s if probe.kind.protocol == "http" else hold_s)
             if probe.reply is not None:
                 self._report("refusal", f"{self._role(probe.node)} served {probe} {when}, {self._situation}")
+            elif probe.is_committed and not self.serves("quorum"):
+                self._report("refusal", f"{self._role(probe.node)} called {probe} committed {when}, {self._situation}")
 
         await asyncio.gather(*map(expect_refusal, probes))
 
@@ -179,17 +194,14 @@ class Probes:
             self._check_response(probe, reply)
         await self.expect_shown(probe, self._sure_reads(probe, more_reads))
         if reply.receipt is not None and not self.serves("quorum"):
-            await self._expect_receipt(probe, "pending", self._situation)
+            await self._expect_receipt(probe, self._situation)
 
     def _check_response(self, probe: Probe, reply: Reply) -> None:
         """A write at ONE is pending, and gets a receipt. Any other is committed, and gets a revision."""
         is_pending = probe.level == "one"
+        signs_of_pending = {reply.status == 202, reply.receipt is not None, reply.revision is None}
         # A delete that is sent again, after an unknown outcome, can find its key absent.
-        if reply.status != 404 and (reply.status, bool(reply.receipt), reply.revision is None) != (
-            202 if is_pending else 200,
-            is_pending,
-            is_pending,
-        ):
+        if reply.status != 404 and signs_of_pending != {is_pending}:
             self._report("response", f"{self._role(probe.node)} responded to {probe} with {reply.status} {reply.text}")
 
     def _sure_reads(self, write: Probe, more_reads: Sequence[Kind]) -> Iterator[Probe]:
@@ -264,6 +276,11 @@ class Probes:
 
         await self._in_parallel(expect, [write for write in writes if write.reply is not None])
 
+    async def supersede(self, pending: Probe, node: str) -> None:
+        """Delete the key of a write that is pending at a dead node. That write must then never take effect."""
+        pending.superseded_by = Probe(LATER_DELETE, "quorum", node, pending.key)
+        await self._insist(pending.superseded_by, written=pending.reply)
+
     async def _is_listening(self, node: str) -> bool:
         try:
             _, writer = await self._cluster.connect(node, "http")
@@ -286,7 +303,8 @@ class Probes:
         if contents is None:
             return
 
-        for probe in self._writes:
+        for write in self._writes:
+            probe = write.superseded_by or write
             kind = probe.kind
             assert isinstance(kind, Write)
             content = contents.get(probe.key, Content.ABSENT)
@@ -300,7 +318,7 @@ class Probes:
 
         await self._verify_setting()
         with_receipt = [probe for probe in self._writes if probe.reply is not None and probe.reply.receipt]
-        await self._in_parallel(partial(self._expect_receipt, state="committed", when="in the end"), with_receipt)
+        await self._in_parallel(partial(self._expect_receipt, when="in the end"), with_receipt)
 
     async def _dump(self) -> dict[str, Content] | None:
         contents: dict[str, Content] = {}
@@ -332,9 +350,11 @@ class Probes:
         if not last and any(probe.reply is not None for probe in changes):
             self._report("kept", f"{changes[0]} was acknowledged, but the setting has none of the new values")
 
-    async def _expect_receipt(self, write: Probe, state: str, when: str) -> None:
+    async def _expect_receipt(self, write: Probe, when: str) -> None:
         assert write.reply is not None
         assert write.reply.receipt is not None
+        final_state = "committed" if write.superseded_by is None else "superseded"
+        state = final_state if self.serves("quorum") else "pending"
         reply = await self._insist(Probe(_RECEIPT, "quorum", write.node, write.reply.receipt))
         if reply is not None and (found := json.loads(reply.text)["state"]) != state:
             self._report("receipt", f"the receipt of {write} at {write.node} says {found} {when}")

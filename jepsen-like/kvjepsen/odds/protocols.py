@@ -12,7 +12,7 @@ import struct
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from string import Template
 from typing import Any, Final, Literal, NamedTuple
 
@@ -73,6 +73,7 @@ class Call(NamedTuple):
             new=NEW,
             new64=to_base64(NEW),
             level=self.level,
+            serializable=json.dumps(self.level == "one"),
             number=self.number,
             revision=self.write.revision or 0,
             stamp=self.write.stamp,
@@ -104,30 +105,31 @@ async def exchange(streams: Streams, method: str, target: str, body: str = "", *
 class Http:
     """A request of the HTTP API. `line` has its method and target, and `header` is NAME: VALUE.
 
-    With `adds_level`, the level is added to the query. With `on_lease`, a lease is granted first, as `$lease`.
+    With `adds_level`, the level is added to the query. The request `needs` is sent first, and creates the `$id`.
     """
 
     line: str
     body: str = ""
     header: str = ""
     adds_level: bool = True
-    on_lease: bool = False
+    needs: "Http | None" = None
 
     async def send(self, call: Call) -> Reply:
         """Raises KvError, CannotConnect or ConnectionLost."""
-        lease = json.loads((await _HTTP_GRANT.send(call)).text)["id"] if self.on_lease else None
-        method, target = call.fill(self.line, lease=lease).split()
+        created = json.loads((await self.needs.send(call)).text) if self.needs else {}
+        fill = partial(call.fill, id=created.get("id", created.get("session")))
+        method, target = fill(self.line).split()
         target += f"{'&' if '?' in target else '?'}timeout_ms={max(int(call.timeout_s * 1000), 1)}"
         if self.adds_level:
             target += f"&level={call.level}"
-        name, _, value = call.fill(self.header).partition(": ")
+        name, _, value = fill(self.header).partition(": ")
         headers = {name: value} if value else {}
 
-        response = await exchange(await call.open("http"), method, target, call.fill(self.body), **headers)
+        response = await exchange(await call.open("http"), method, target, fill(self.body), **headers)
         is_json = "json" in response.headers.get("content-type", "")
         document = response.json() if is_json and response.body else {}
-        # A batch reports the error of an operation in its results.
-        result = document["results"][0] if target.startswith("/v1/batch") and "results" in document else document
+        # A batch reports the error of an operation in its results. The last operation is the one that is judged.
+        result = document["results"][-1] if target.startswith("/v1/batch") and "results" in document else document
         if result.get("code") in _RESULT_CODES:
             return Reply(status=result["status"])
         if response.status >= 300 or "code" in result:
@@ -136,9 +138,6 @@ class Http:
         text = response.body.decode() if is_json else ""
         stamp = response.headers.get("kv-stamp", "")
         return Reply(text, response.status, result.get("revision"), result.get("receipt"), stamp)
-
-
-_HTTP_GRANT: Final = Http("POST /v1/leases", '{"ttl_seconds": 3600}', adds_level=False)
 
 
 @dataclass(frozen=True)
@@ -197,25 +196,23 @@ async def _read(reader: asyncio.StreamReader) -> bytes:
 class Etcd:
     """A call of etcd's JSON gateway. Its level is QUORUM, or ONE for a read that is `$serializable`.
 
-    With `on_lease`, a lease is granted first, as `$lease`.
+    The call `needs` is sent first, and creates the `$id`.
     """
 
     path: str
     body: str
-    on_lease: bool = False
+    needs: "Etcd | None" = None
 
     async def send(self, call: Call) -> Reply:
         """Raises KvError, CannotConnect or ConnectionLost."""
-        lease = json.loads((await _ETCD_GRANT.send(call)).text)["ID"] if self.on_lease else None
-        body = call.fill(self.body, lease=lease, serializable=json.dumps(call.level == "one"))
+        created = json.loads((await self.needs.send(call)).text) if self.needs else {}
+        body = call.fill(self.body, id=created.get("ID"))
         response = await exchange(await call.open("etcd"), "POST", f"/v3/{self.path}", body)
         if response.status != 200:
             message = response.json()["message"]
             raise to_store_error(message, read=False) or InternalError(message)
         return Reply(response.body.decode())
 
-
-_ETCD_GRANT: Final = Etcd("lease/grant", '{"TTL": 3600}')
 
 # The parts of HTTP/2 (RFC 9113) that one small call needs.
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -238,8 +235,7 @@ class Grpc:
     async def send(self, call: Call) -> Reply:
         """Raises CannotConnect or ConnectionLost."""
         method = METHODS[f"/etcdserverpb.KV/{self.method}"]
-        body = call.fill(self.body, serializable=json.dumps(call.level == "one"))
-        message = json_format.Parse(body, method.request()).SerializeToString()
+        message = json_format.Parse(call.fill(self.body), method.request()).SerializeToString()
         fields = {":method": "POST", ":scheme": "http", ":path": method.path, "content-type": "application/grpc"}
         headers = encoded([(name.encode(), value.encode()) for name, value in fields.items()])
 

@@ -9,12 +9,14 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from functools import partial
+from itertools import cycle
 from typing import Final, TypeVar
 
 from kvjepsen.mutants import Patch
 from kvjepsen.mutants.odds import MUTANTS
 from kvjepsen.odds.health import Health, assess_health
 from kvjepsen.odds.in_flight import WRITES_MAX
+from kvjepsen.odds.kinds import KINDS, Kind
 from kvjepsen.odds.over_time import SIMULATED_PROBES, OverTimeRecord, ProbeSettings, run_over_time
 from kvjepsen.odds.plan import FailureModel, NodeFailure, Trial, node_names
 from kvjepsen.odds.protocols import Listener, Streams
@@ -42,7 +44,7 @@ _TRIAL_S_MAX: Final = 300.0
 # Clients are much closer to their nodes than these are to each other, and a sync takes longer than a client's round
 # trip. So a read, or a crash, overtakes whatever a node has left undone when it responds.
 _PEER_DELAY_S: Final = (0.004, 0.008)
-_SYNC_S: Final = 0.006
+_SYNCS_S: Final = (0.006, 0.012, 0.024)
 _NO_RESPONSE_ERRORS: Final = (KvError, CannotConnect, ConnectionLost, TimeoutError, Expired)
 SIMULATION_ERRORS: Final = (InvariantBroken, NodeFailed, NothingLeft, OutOfTime)
 
@@ -171,7 +173,8 @@ class _ServingCluster(SimulatedCluster):
         self._hosts = ProtocolHosts(cluster)
         cluster.redis = self._hosts
         cluster.network.delay_s = _PEER_DELAY_S
-        cluster.sync_s = dict.fromkeys(cluster.names, _SYNC_S)
+        # The disks differ, so that one follower is always behind another.
+        cluster.sync_s = dict(zip(cluster.names, cycle(_SYNCS_S), strict=False))
 
     async def connect(self, name: str, listener: Listener) -> Streams:
         return self._hosts.open_streams(name, {"http": "v1", "etcd": "v3"}.get(listener))
@@ -193,7 +196,7 @@ def _start(cluster: SimCluster) -> None:
         cluster.run(wait_healthy(SimulatedCluster(cluster)), timeout_s=_TRIAL_S_MAX)
 
 
-def simulate(trial: Trial, fault: NodeFailure, seed: int) -> Observation | str:
+def simulate(trial: Trial, fault: NodeFailure, seed: int, kinds: tuple[Kind, ...] = KINDS) -> Observation | str:
     """Run the trial on a new cluster. Return its observation, or an error message if an invariant was violated."""
     silence_logs()
     # The usual settings of a simulation keep so little of the log that a write in flight could end in a snapshot.
@@ -203,7 +206,7 @@ def simulate(trial: Trial, fault: NodeFailure, seed: int) -> Observation | str:
     try:
         with deterministic(cluster):
             _start(cluster)
-            running = run_trial(serving, trial, fault, election_ms_max, new_cluster=True)
+            running = run_trial(serving, trial, fault, election_ms_max, new_cluster=True, kinds=kinds)
             return cluster.run(running, timeout_s=_TRIAL_S_MAX)
     except SetupFailed:
         raise  # not a violation, so it must not be caught below

@@ -253,10 +253,15 @@ class _Fault:
         self.leader = await _place_leader(self._cluster, self._trial)
 
         probes = Probes(self._cluster, kinds, f"{self.prefix}key-", self.leader)
-        if is_total_crash:
-            await self._crash_all(probes, to_serve)
-        else:
-            await self._fail_subset(probes, to_refuse, to_serve, freezes=freezes, new_cluster=new_cluster)
+        try:
+            if is_total_crash:
+                await self._crash_all(probes, to_serve, supersedes=to_serve == kinds)
+            else:
+                await self._fail_subset(probes, to_refuse, to_serve, freezes=freezes, new_cluster=new_cluster)
+        except NotReady as error:
+            if not probes.wrong:
+                raise
+            raise NotReady(f"{probes.wrong[0]}. Afterwards, {error}") from error  # the cause says more than its effect
 
         probes.alive = self._cluster.names
         await probes.verify()
@@ -343,8 +348,11 @@ class _Fault:
             await self._cluster.restore(self._trial.failed, self._fault)
             await asyncio.gather(*reading)
 
-    async def _crash_all(self, probes: Probes, kinds: Sequence[Kind]) -> None:
-        """Kill all nodes amid writes at ALL. Restart one alone, kill it amid writes at ONE, and restart it again."""
+    async def _crash_all(self, probes: Probes, kinds: Sequence[Kind], *, supersedes: bool) -> None:
+        """Kill all nodes amid writes at ALL. Restart one alone, kill it amid writes at ONE, and restart it again.
+
+        With `supersedes`, it then stays down while a client deletes one of its pending writes at the others.
+        """
         cluster = self._cluster
         followers = [name for name in cluster.names if name != self.leader] or [self.leader]
         alone = followers[0]
@@ -373,6 +381,13 @@ class _Fault:
         await cluster.restart(alone)
         pending = [probe for probe in service if probe.kind is PUT] + at_one
         await probes.expect_kept(pending, alone, "one", " before it was killed")
+
+        others = [name for name in cluster.names if name != alone]
+        if supersedes and is_available("quorum", len(cluster.names), failures=1) and not probes.wrong:
+            await cluster.fail([alone], "kill")
+            await cluster.restore(others, "kill")
+            probes.alive = others
+            await probes.supersede(pending[0], others[0])
 
         await cluster.restore(cluster.names, "kill")
         await wait_healthy(cluster)
