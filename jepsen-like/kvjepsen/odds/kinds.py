@@ -59,12 +59,14 @@ class Kind:
 class Write(Kind):
     """A write that finds its key with `before`, and leaves it with `after`; None if that is not checked.
 
-    The requests in `first` precede it, at the same node and for the same key, each at its own level.
+    The requests in `first` precede it, for the same key, each at its own level. They go to the same node, or with
+    `moves` to the next live one.
     """
 
     before: Content = Content.ABSENT
     after: Content | None = Content.NEW
     first: tuple[tuple[Request, str], ...] = ()
+    moves: bool = False
 
 
 @dataclass(frozen=True)
@@ -155,6 +157,7 @@ WRITES: Final = (
     DELETE,
     _replace("http/overwrite", LEVELS, _PUT),
     Write("http/put without a level", _QUORUM, Http("PUT /v1/kv/$key", "$new", adds_level=False)),
+    Write("http/put with a level in capitals", LEVELS, Http("PUT /v1/kv/$key?level=$LEVEL", "$new", adds_level=False)),
     Write("http/named put", LEVELS, Http("PUT /v1/kv/$key", "$new", "Idempotency-Key: $key")),
     _delete("http/named delete", LEVELS, Http("DELETE /v1/kv/$key", header="Idempotency-Key: $key")),
     Write("http/conditional put", _QUORUM_ALL, Http("PUT /v1/kv/$key", "$new", "If-None-Match: *")),
@@ -173,6 +176,7 @@ WRITES: Final = (
           Http("POST /v1/restore", '{"parts": [{"key": "$key", "type": "list", "value": ["$new"]}]}'), "list"),
     Write("http/event", _QUORUM_ALL, Http("POST /v1/streams/$key", '{"fields": {"field": "$new"}}'), "stream"),
     _delete("http/stream delete", _QUORUM_ALL, Http("DELETE /v1/streams/$key"), "stream"),
+    _unchecked("http/lease grant", _QUORUM, _GRANT),
     SETTING,
 
     # A write that changes nothing reports what the key holds, so it needs a majority too.
@@ -180,15 +184,16 @@ WRITES: Final = (
     Write("http/unmet condition", _QUORUM, Http("PUT /v1/kv/$key", "$new", "If-None-Match: *"),
           before=Content.OLD, after=Content.OLD),
 
-    # A write follows the pending writes of its node.
+    # A write follows the pending writes of its node, and at ALL those of every node.
     Write("http/put after a put at ONE", LEVELS, _PUT, first=_PENDING_PUT),
     Write("http/delete after a put at ONE", LEVELS, _DELETE, after=Content.ABSENT, first=_PENDING_PUT),
     Write("http/transaction after a put at ONE", _QUORUM_ALL, _SWAP, first=_PENDING_PUT),
+    Write("http/transaction after a put at ONE elsewhere", ("all",), _SWAP, first=_PENDING_PUT, moves=True),
 
     # A repetition must meet its own level, and must not undo the write in between.
     Write("http/repetition of a put at ONE", _QUORUM_ALL, _NAMED_PUT, first=((_NAMED_PUT, "one"), (_PUT, "quorum"))),
     Write("http/repetition of a put at QUORUM", _QUORUM_ALL, _NAMED_PUT,
-          first=((_NAMED_PUT, "quorum"), (_PUT, "quorum"))),
+          first=((_NAMED_PUT, "quorum"), (_PUT, "quorum")), moves=True),
 
     Write("redis/put", LEVELS, Redis("SET $key $new")),
     _delete("redis/delete", LEVELS, Redis("DEL $key")),
@@ -232,6 +237,7 @@ WRITES: Final = (
     _delete("etcd/range delete", _QUORUM, Etcd("kv/deleterange", '{"key": "$key64", "range_end": "$end64"}')),
     Write("etcd/lease", _QUORUM,
           Etcd("kv/put", '{"key": "$key64", "value": "$new64", "lease": $id}', needs=_ETCD_GRANT)),
+    _unchecked("etcd/lease grant", _QUORUM, _ETCD_GRANT),
     Write("etcd/transaction", _QUORUM, Etcd("kv/txn", _ETCD_CREATE)),
     Write("etcd/gRPC put", _QUORUM, Grpc("Put", _ETCD_PUT)),
     Write("etcd/gRPC transaction", _QUORUM, Grpc("Txn", _ETCD_CREATE)),
@@ -252,6 +258,7 @@ READS: Final = (
     Read("http/streamed range", _ONE_QUORUM, Http("GET /v1/kv?prefix=$key", header="Accept: application/x-ndjson"), ""),
     Read("http/read with min_revision", _ONE, Http("GET /v1/kv/$key?min_revision=$revision"), follows="quorum"),
     Read("http/read with KV-Stamp", _QUORUM, Http("GET /v1/kv/$key", header="KV-Stamp: $stamp"), follows="one"),
+    Read("http/read with KV-Pending", _QUORUM, Http("GET /v1/kv/$key", header="KV-Pending: $stamp"), follows="one"),
     # Only a majority can tell a node that it is this fresh, so the rules for QUORUM apply.
     Read("http/read with max_staleness_ms", _QUORUM,
          Http("GET /v1/kv/$key?level=one&max_staleness_ms=10", adds_level=False), delay_s=0.02),

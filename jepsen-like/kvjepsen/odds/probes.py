@@ -151,8 +151,8 @@ class Probes:
         """Send `probes` at once. Those of Redis and etcd, which have no timeout, are abandoned after `hold_s`."""
 
         async def expect_refusal(probe: Probe) -> None:
-            for request, level in probe.kind.first if isinstance(probe.kind, Write) else ():
-                await self._send(Probe(probe.kind, level, probe.node, probe.key), request, _FIRST_REQUEST_S)
+            for first, request in self._first_requests(probe):
+                await self._send(first, request, _FIRST_REQUEST_S)
             await self._send(probe, probe.kind.request, timeout_s if probe.kind.protocol == "http" else hold_s)
             if probe.reply is not None:
                 self._report("refusal", f"{self._role(probe.node)} served {probe} {when}, {self._situation}")
@@ -182,9 +182,8 @@ class Probes:
         await self._in_parallel(expect, [probe for probe in probes if probe.kind is not PUT])
 
     async def _write_and_read(self, probe: Probe, more_reads: Sequence[Kind]) -> None:
-        assert isinstance(probe.kind, Write)
-        for request, level in probe.kind.first:
-            if not await self._insist(Probe(probe.kind, level, probe.node, probe.key), request):
+        for first, request in self._first_requests(probe):
+            if not await self._insist(first, request):
                 return
         reply = await self._insist(probe)
         if reply is None:
@@ -206,7 +205,7 @@ class Probes:
 
     def _sure_reads(self, write: Probe, more_reads: Sequence[Kind]) -> Iterator[Probe]:
         """The reads that must show `write`. Where any node will do, the next live one gets them."""
-        neighbour = self.alive[(self.alive.index(write.node) + 1) % len(self.alive)]
+        neighbour = self._next_node(write.node)
         reads = [read for read in self._reads if read.holds == write.kind.holds]
         for level, is_same_node in _SURE_READS[write.level]:
             node = write.node if is_same_node else neighbour
@@ -355,7 +354,7 @@ class Probes:
         assert write.reply.receipt is not None
         final_state = "committed" if write.superseded_by is None else "superseded"
         state = final_state if self.serves("quorum") else "pending"
-        reply = await self._insist(Probe(_RECEIPT, "quorum", write.node, write.reply.receipt))
+        reply = await self._insist(Probe(_RECEIPT, "quorum", self._next_node(write.node), write.reply.receipt))
         if reply is not None and (found := json.loads(reply.text)["state"]) != state:
             self._report("receipt", f"the receipt of {write} at {write.node} says {found} {when}")
 
@@ -365,6 +364,16 @@ class Probes:
         """Whether enough nodes are alive for `level`."""
         n = len(self._cluster.names)
         return is_available(level, n, n - len(self.alive))
+
+    def _next_node(self, node: str) -> str:
+        """The next live node. In this ring, a leader follows a follower, and a follower each role."""
+        return self.alive[(self.alive.index(node) + 1) % len(self.alive)]
+
+    def _first_requests(self, probe: Probe) -> Iterator[tuple[Probe, Request]]:
+        if isinstance(kind := probe.kind, Write):
+            node = self._next_node(probe.node) if kind.moves else probe.node
+            for request, level in kind.first:
+                yield Probe(kind, level, node, probe.key), request
 
     async def _in_parallel(self, expect: Callable[[Probe], Awaitable[None]], probes: Sequence[Probe]) -> None:
         remaining = iter(probes)

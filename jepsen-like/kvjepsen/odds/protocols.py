@@ -73,6 +73,7 @@ class Call(NamedTuple):
             new=NEW,
             new64=to_base64(NEW),
             level=self.level,
+            LEVEL=self.level.upper(),
             serializable=json.dumps(self.level == "one"),
             number=self.number,
             revision=self.write.revision or 0,

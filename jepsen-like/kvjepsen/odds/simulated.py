@@ -45,6 +45,7 @@ _TRIAL_S_MAX: Final = 300.0
 # trip. So a read, or a crash, overtakes whatever a node has left undone when it responds.
 _PEER_DELAY_S: Final = (0.004, 0.008)
 _SYNCS_S: Final = (0.006, 0.012, 0.024)
+_SLOW_APPLY_S: Final = 0.02
 _NO_RESPONSE_ERRORS: Final = (KvError, CannotConnect, ConnectionLost, TimeoutError, Expired)
 SIMULATION_ERRORS: Final = (InvariantBroken, NodeFailed, NothingLeft, OutOfTime)
 
@@ -175,6 +176,16 @@ class _ServingCluster(SimulatedCluster):
         cluster.network.delay_s = _PEER_DELAY_S
         # The disks differ, so that one follower is always behind another.
         cluster.sync_s = dict(zip(cluster.names, cycle(_SYNCS_S), strict=False))
+
+    async def fail(self, failed: Sequence[str], fault: NodeFailure) -> None:
+        self._cluster.apply_s.clear()
+        await super().fail(failed, fault)
+        if fault == "kill":  # as on one real machine, the peers see the connections close before a client can react
+            await asyncio.sleep(max(_PEER_DELAY_S))
+
+    async def restore(self, failed: Sequence[str], fault: NodeFailure) -> None:
+        self._cluster.apply_s = dict.fromkeys(failed, _SLOW_APPLY_S)  # or they would catch up in no time at all
+        await super().restore(failed, fault)
 
     async def connect(self, name: str, listener: Listener) -> Streams:
         return self._hosts.open_streams(name, {"http": "v1", "etcd": "v3"}.get(listener))

@@ -323,7 +323,7 @@ class _Fault:
 
             if trial.has_quorum:
                 await in_flight.wait()  # the majority must finish the writes in flight without the failed nodes
-            await self._restore(probes, [probe for probe in service if probe.kind is PUT and probe.level == "quorum"])
+            await self._restore(probes)
             await in_flight.wait()
             had_leader_in_time = await election
 
@@ -340,8 +340,11 @@ class _Fault:
         await asyncio.sleep(_USUAL_ELECTIONS * self._election_s)
         return self._cluster.have_leader(alive)
 
-    async def _restore(self, probes: Probes, missed: Sequence[Probe]) -> None:
-        """Restore the nodes. Their first reads at QUORUM arrive before they have caught up with the writes `missed`."""
+    async def _restore(self, probes: Probes) -> None:
+        """Restore the nodes. Their first reads at QUORUM ask for the last write, before they have caught up with it."""
+        missed = probes.plan([PUT], ["quorum"], probes.alive[:1]) if self._trial.fails_minority else []
+        await probes.expect_service(missed, (), "quorum")
+
         reads = (probes.expect_kept(missed, name, "quorum", f" while {name} was down") for name in self._trial.failed)
         async with Tasks("first reads") as tasks:
             reading = [tasks.start(read, awaited=True) for read in reads] if missed else []
@@ -355,7 +358,7 @@ class _Fault:
         """
         cluster = self._cluster
         followers = [name for name in cluster.names if name != self.leader] or [self.leader]
-        alone = followers[0]
+        alone = followers[-1]
         writes = [kind for kind in kinds if isinstance(kind, Write) and not kind.first]
         served, refused = _split_levels(len(cluster.names), alive=1)
         at_all = probes.plan(writes, ["all"], [self.leader])
@@ -426,7 +429,9 @@ async def wait_healthy(cluster: TrialCluster) -> str:
 async def _place_leader(cluster: TrialCluster, trial: Trial) -> str:
     """Move leadership into or out of the nodes that will fail, as the trial says. Return the leader."""
     until = asyncio.get_running_loop().time() + HEALTHY_S_MAX
-    if trial.leader_failed:
+    if len(trial.failed) in (0, trial.n):
+        wanted = list(cluster.names[:1])  # any would do. This one has the fastest simulated disk, so others lag
+    elif trial.leader_failed:
         wanted = [name for name in cluster.names if name in trial.failed]
     else:
         wanted = [name for name in cluster.names if name not in trial.failed]
