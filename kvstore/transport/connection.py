@@ -17,7 +17,6 @@ Malformed input ends only the link on which it arrived.
 """
 
 import asyncio
-import math
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -83,7 +82,9 @@ class Refusals:
 
     def reason(self, peer: str) -> str | None:
         """Why either side currently refuses the other, or None."""
-        refused_at, reason = self._latest.get(peer, (-math.inf, ""))
+        if peer not in self._latest:
+            return None
+        refused_at, reason = self._latest[peer]
         age_s = asyncio.get_running_loop().time() - refused_at
         # A refused peer keeps dialing. After a few intervals without another refusal, its process has probably ended.
         return reason if age_s < 3 * limits.PEER_REDIAL_S_MAX else None
