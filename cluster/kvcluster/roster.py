@@ -229,8 +229,12 @@ class Roster:
             names = list(dict.fromkeys([*self.down, *names]))
         lost = [name for name in names if name in self.lost]
         removed = [name for name in names if name in self.removed]
-        stopped = [name for name in names if name not in lost + removed]
+        paused = [name for name in names if name not in lost + removed and self.conditions[name] == "paused"]
+        stopped = [name for name in names if name not in lost + removed + paused]
 
+        if paused:
+            text = f"{', '.join(paused)} {'is' if len(paused) == 1 else 'are'} paused"
+            advise(error, text, cluster_command(directory, "resume", *paused))
         dead = [name for name, condition in self.conditions.items() if condition in ("dead", "stopped")]
         if taken := taken_ports(self.topology, [name for name in stopped if name in dead]):
             advise(error, f"{', '.join(stopped)} cannot start while port {taken[0]} is in use")

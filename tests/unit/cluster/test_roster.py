@@ -151,6 +151,12 @@ def test_advice_restores_the_majority_before_it_changes_members(topology):
     assert advised(broken) == ["heal", "up n2", "add n4"]
 
 
+def test_paused_nodes_are_resumed_before_dead_ones_start(topology):
+    broken = roster(topology, dead="n1")
+    broken.conditions.update(n2="paused", n3="paused")
+    assert advised(broken) == ["resume n2 n3", "up n1"]
+
+
 def test_no_command_is_advised_if_no_majority_has_its_data(topology):
     wipe(topology, "n3")
     broken = roster(topology, view("n1", "n1 n2 n3 n4"), dead="n3", not_ready={"n4": LOST})
