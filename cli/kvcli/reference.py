@@ -40,7 +40,7 @@ $ kv put greeting hello
 kv: 2 of 3 voters cannot be reached (n2, n3); 2 are needed. Nothing was applied.
     no leader; n1 reaches 1 of 3 voters, and a majority is 2
     start n2, n3: kv cluster up n2 n3 --dir /srv/demo
-    until then, --level one works
+    until then, requests at --level one are still served
 ```
 """
 

@@ -105,7 +105,7 @@ def _attach(error: BaseException, diagnosis: Diagnosis | None, remedies: list[Ad
     else:
         mark_lasting(error)
         if diagnosis is not None and diagnosis.weaker_level:
-            advise(error, f"until then, --level {diagnosis.weaker_level} works")
+            advise(error, f"until then, requests at --level {diagnosis.weaker_level} are still served")
 
 
 def _is_member(view: "ClusterView", reference: "ClusterView") -> bool:

@@ -66,8 +66,8 @@ def lines(monkeypatch: pytest.MonkeyPatch):
 
 ALONE = view("n1", leader=None, up="n1")
 HEALTHY = view("n1", leader="n1", up="n1 n2 n3")
-ONE_WORKS = "until then, --level one works"
-QUORUM_WORKS = "until then, --level quorum works"
+ONE_WORKS = "until then, requests at --level one are still served"
+QUORUM_WORKS = "until then, requests at --level quorum are still served"
 
 
 @pytest.mark.parametrize(
