@@ -346,7 +346,7 @@ EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
         "chaos check": (("kv chaos check history.jsonl", ""),),
         "chaos odds": (
             ("kv chaos odds --nodes 4", "every subset, on real nodes"),
-            ("kv chaos odds --simulate --trials 1000", "random failures"),
+            ("kv chaos odds --simulate --nodes 4 --trials 50", "random failures"),
         ),
         "odds": (
             ("kv odds --p 1% --target 99.99%", "the fewest nodes"),
