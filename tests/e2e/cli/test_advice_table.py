@@ -18,7 +18,7 @@ import pytest
 
 from kvcli.help import connection_help
 from kvcluster import faults, lifecycle, probe, startup
-from kvcluster.advice import connect_command
+from kvcluster.advice import cluster_command, connect_command
 from kvcluster.supervisor import Cluster
 from tests.support.cli.local_shell import Shell
 from tests.support.cluster.local_states import LEVELS, STATES, Scene
@@ -277,6 +277,29 @@ def test_interrupted_up_advises_how_to_stop_the_nodes_that_keep_running(table):
     assert set(table.conditions().values()) == {"running"}
     table.shell.follow(result.advice)
     assert set(table.conditions().values()) == {"stopped"}
+
+
+def test_read_from_paused_nodes_advises_resume_and_no_retry(table):
+    table.enter(STATES["all paused"])
+
+    result = table.attempt("kv get k --timeout 1", REQUEST_TIMEOUT_S)
+
+    assert result.advice == (cluster_command(table.directory, "resume", "n1", "n2", "n3"),)
+    assert "Try again" not in result.err
+
+
+@pytest.mark.parametrize("is_running", [True, False], ids=["running", "killed"])
+def test_request_to_a_removed_node_advises_the_endpoints_of_the_members(table, monkeypatch, is_running):
+    table.enter(STATES["removed"], keys=["k"])
+    monkeypatch.setenv("KV_ENDPOINTS", table.cluster.topology.node("n3").http)
+    if not is_running:
+        table.cluster.kill("n3")
+
+    connect = (connect_command(table.directory),)
+    table.repeat("kv get k", until=lambda result: result.advice == connect)
+    table.shell.follow(connect)
+
+    table.succeed("kv get k")
 
 
 def test_status_gives_dead_nodes_no_role(table):
