@@ -213,7 +213,7 @@ WRITES: Final = (
     _unchecked("redis/expire", _QUORUM_ALL, Redis("EXPIRE $key 3600"), "string"),
     _unchecked("redis/bit write", _QUORUM_ALL, Redis("SETBIT $key 1 1")),
     Write("redis/transaction", _QUORUM_ALL, Redis("MULTI; SET $key $new NX; EXEC")),
-    Write("redis/transaction with WATCH", _QUORUM_ALL, Redis("WATCH $key-other; MULTI; SET $key $new; EXEC")),
+    _replace("redis/transaction with WATCH", _QUORUM_ALL, Redis("WATCH $key; MULTI; SET $key $new; EXEC")),
     _delete("redis/script", _QUORUM_ALL, Redis(f"EVAL '{_UNLOCK}' 1 $key $old")),
     Write("redis/collection", _QUORUM_ALL, Redis("HSET $key field $new"), "hash"),
     Write("redis/list write", _QUORUM_ALL, Redis("RPUSH $key $new"), "list"),
