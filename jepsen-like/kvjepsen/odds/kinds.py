@@ -146,6 +146,7 @@ LATER_DELETE: Final = Write(
 )
 """It follows a write that is pending at a dead node, so it is not in the table."""
 READ: Final = Read("http/read", LEVELS, Http("GET /v1/kv/$key"))
+PLAIN: Final = (PUT, DELETE, READ)
 BACKUP: Final = Read("http/backup", _ONE_QUORUM, Http("GET /v1/snapshot"), "")
 SETTING: Final = _unchecked(
     "http/setting", _QUORUM, Http(f"PUT /v1/settings/{SETTING_NAME}", '{"value": $number}', adds_level=False)
@@ -298,7 +299,7 @@ KINDS: Final[tuple[Kind, ...]] = (*WRITES, *READS)
 def part_of(kinds: tuple[Kind, ...], name: str) -> tuple[Kind, ...]:
     """The plain put, delete and read, and the part of the other `kinds` that `name` selects."""
     part = zlib.crc32(name.encode()) % _PARTS
-    return tuple(kind for row, kind in enumerate(kinds) if row % _PARTS == part or kind in (PUT, DELETE, READ))
+    return tuple(kind for row, kind in enumerate(kinds) if row % _PARTS == part or kind in PLAIN)
 
 
 def restore_request(types_by_key: dict[str, str]) -> Http:

@@ -26,7 +26,7 @@ from typing import Final, Protocol, TypeVar
 from kvcluster.supervisor import NotReady
 from kvjepsen.odds.health import Health, assess_health  # noqa: F401 - released in this module
 from kvjepsen.odds.in_flight import InFlightWrites, describe, total
-from kvjepsen.odds.kinds import KINDS, PUT, Kind, Write, part_of
+from kvjepsen.odds.kinds import KINDS, PLAIN, PUT, Kind, Write, part_of
 from kvjepsen.odds.plan import LEVELS, NodeFailure, Trial, is_available, node_names
 from kvjepsen.odds.probes import Probe, ProbedCluster, Probes
 from kvjepsen.odds.results import InFlightCount, Observation, Outcome
@@ -300,14 +300,7 @@ class _Fault:
             if is_first_use:
                 await probes.create_keys(alive[0], created_at)
 
-            hold_s = self._settle_s + _REFUSAL_S
-            first = probes.expect_refusals(at_once, "right after the fault", self._settle_s, hold_s)
-            refusals = [tasks.start(first, awaited=True)]
-            if at_once and not trial.leader_failed:
-                deadline = in_flight.fault_began_s + _IN_TIME_ELECTIONS * self._election_s
-                await asyncio.sleep(POLL_S)  # so that the leader gets the other requests first
-                self.is_late = not await probes.responds_by(self.leader, deadline)
-
+            refusals = await self._send_first_requests(probes, at_once, tasks, in_flight.fault_began_s)
             await asyncio.sleep(settled_at - loop.time())
             if freezes:
                 await cluster.fail(trial.failed, "kill")
@@ -332,6 +325,24 @@ class _Fault:
         self.in_flight = in_flight.count()
         if self.in_flight.failed and had_leader_in_time:
             self.wrong.append(f"a majority had a leader in the usual time, but of {describe(self.in_flight)}")
+
+    async def _send_first_requests(
+        self, probes: Probes, at_once: Sequence[Probe], tasks: Tasks, fault_began_s: float
+    ) -> list[asyncio.Task[None]]:
+        """Send `at_once`, and note whether the leader gets them in time. Return the tasks that await the responses."""
+        # On a busy machine, hundreds of new connections would delay the plain requests, which matter most.
+        plain = [probe for probe in at_once if probe.kind in PLAIN]
+        others = [probe for probe in at_once if probe.kind not in PLAIN]
+        deadline = fault_began_s + _IN_TIME_ELECTIONS * self._election_s
+
+        refusals = []
+        for wave in filter(None, (plain, others)):
+            sending = probes.expect_refusals(wave, "right after the fault", self._settle_s, self._settle_s + _REFUSAL_S)
+            refusals.append(tasks.start(sending, awaited=True))
+            if not self._trial.leader_failed:
+                await asyncio.sleep(POLL_S / 4)  # so that the leader gets the wave before this read
+                self.is_late = not await probes.responds_by(self.leader, deadline)
+        return refusals
 
     async def _have_leader_in_time(self, alive: Sequence[str]) -> bool:
         """Whether a majority has a leader in the usual time. If so, no write in flight may fail."""
