@@ -4,14 +4,16 @@
 members, and end at once, with advice, when waiting cannot help.
 """
 
+import socket
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from kvcluster import probe, taken_ports
 from kvcluster.roster import Roster
 from kvcluster.supervisor import Cluster, NotReady, PortTaken
-from kvcluster.topology import PROXIES_PROCESS, Topology, lock_directory
+from kvcluster.topology import HOST, PROXIES_PROCESS, Topology, lock_directory
 
 _POLL_S: Final = 0.05
 
@@ -68,6 +70,9 @@ def wait(cluster: Cluster, names: Sequence[str], timeout_s: float, *, needs_majo
     Without `needs_majority`, it is enough that they listen, if too few voters run for them to become ready.
     """
     deadline = time.monotonic() + timeout_s
+    for name in names:
+        _wait_until_listening(cluster, name, deadline)
+
     waiting = list(names)
     while True:
         roster = Roster.of(cluster)
@@ -93,6 +98,15 @@ def wait(cluster: Cluster, names: Sequence[str], timeout_s: float, *, needs_majo
 
         if time.monotonic() >= deadline:
             raise roster.advise_repair(cluster.timeout_error(reasons, timeout_s))
+        time.sleep(_POLL_S)
+
+
+def _wait_until_listening(cluster: Cluster, name: str, deadline: float) -> None:
+    """Wait while the node loads its data. A roster for each poll would take the processor away from it."""
+    port = cluster.topology.node(name).http_port
+    while cluster.state(name) == "running" and time.monotonic() < deadline:
+        with suppress(OSError), socket.create_connection((HOST, port), probe.PROBE_TIMEOUT_S):
+            return
         time.sleep(_POLL_S)
 
 
