@@ -1,5 +1,6 @@
 """Which directory a command of `kv cluster` acts on, and that it refuses the wrong kind by name."""
 
+import json
 import os
 from pathlib import Path
 from unittest.mock import Mock
@@ -21,9 +22,9 @@ def _empty_shell(tmp_path, monkeypatch):
         monkeypatch.delenv(name)
 
 
-def make_local(name):
+def make_local(name, **features):
     Path(name).mkdir()
-    Topology.create(Path(name), 3).save()
+    Topology.create(Path(name), 3, **features).save()
 
 
 def make_hosts(name):
@@ -161,3 +162,37 @@ def test_add_and_remove_never_guess_between_two_clusters(monkeypatch, capsys, lo
     else:
         assert (code, changed) == (2, [])
         assert meant in capsys.readouterr().err
+
+
+def test_variable_that_names_a_directory_for_hosts_demands_the_flag(monkeypatch, capsys):
+    make_hosts("prod")
+    monkeypatch.setenv("KV_CLUSTER_DIR", "prod")
+
+    assert kv("cluster", "add", "kv4")[0] == 2
+    assert "Add --dir prod" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("lost_writes", "ending"), [(0, "deleted its data"), (2, "are lost"), (None, "only it held are lost")]
+)
+def test_removal_of_the_leader_reports_lost_writes(monkeypatch, capsys, lost_writes, ending):
+    make_local("kv-cluster")
+    monkeypatch.setattr(Cluster, "wait_leader", lambda cluster: "n2")
+    monkeypatch.setattr(members, "remove", Mock(return_value=lost_writes))
+
+    document = json.loads(kv("cluster", "remove", "leader", "--force", "-o", "json")[1])
+
+    assert (document["name"], document["lost_writes"]) == ("n2", lost_writes)
+    assert capsys.readouterr().err.splitlines()[0].endswith(ending)
+
+
+@pytest.mark.parametrize(("ca", "used"), [("kv-cluster/tls/ca.pem", "root.pem"), ("other.pem", "client-admin.pem")])
+def test_change_uses_the_certificate_of_the_shell_only_if_it_is_for_this_cluster(monkeypatch, ca, used):
+    make_local("kv-cluster", tls=True)
+    client = Mock()
+    monkeypatch.setattr("kvstore.client.Client", client)
+    monkeypatch.setattr(members, "add", lambda cluster, connect, *_: connect(cluster.endpoints))
+
+    assert kv("cluster", "add", "--cacert", ca, "--cert", "root.pem", "--key", "root-key.pem")[0] == 0
+    assert Path(client.call_args.kwargs["tls"].cert).name == used
+    assert client.call_args.kwargs["discover"] is False

@@ -185,3 +185,10 @@ def test_advice_for_a_taken_port_replaces_it(topology):
 def test_node_is_cut_off_from_a_majority_or_from_its_leader(topology, cut, leader, cut_off):
     partitioned = roster(topology, view("n3", "n1 n2 n3 n4", leader=leader), cut=cut)
     assert list(filter(partitioned.is_cut_off, topology.names)) == cut_off.split()
+
+
+@pytest.mark.parametrize(("name", "commands"), [("n3", ["up n3"]), ("n4", ["up n2 n3", "add n4"])])
+def test_only_a_node_that_must_join_needs_the_others_started(topology, name, commands):
+    wipe(topology, "n4")
+    alone = roster(topology, view("n1", "n1 n2 n3 n4"), dead="n2 n3 n4")
+    assert commands_of(alone.advise_start(Exception(), [name])) == commands
