@@ -288,11 +288,10 @@ class Probes:
         writer.close()
         return True
 
-    async def responds_by(self, node: str, deadline: float) -> bool:
-        """Whether `node` serves a read at ONE by then. If so, it has also received the earlier requests."""
+    async def ping(self, node: str) -> None:
+        """Send a read at ONE. When `node` responds to it, it has also received the earlier requests."""
         (probe,) = self.plan([READ], ["one"], [node])
         await self._send(probe, READ.request, PATIENCE_S)
-        return self._loop.time() <= deadline
 
     # -- afterwards
 

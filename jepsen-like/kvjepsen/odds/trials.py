@@ -202,7 +202,8 @@ def _ways_to_kill(trial: Trial, fault: NodeFailure, name: str, *, thorough: bool
     """
     if fault != "kill" or len(trial.failed) in (0, trial.n):
         return [False]
-    if thorough:
+    # Followers that elect a new leader treat a request alike, however the old one has died.
+    if thorough and not (trial.has_quorum and trial.leader_failed):
         return [False, True]
     # A leader without a majority steps down as soon as its connections are closed, before any request can test it.
     return [not (trial.has_quorum or trial.leader_failed) or zlib.crc32(name.encode()) % 2 == 0]
@@ -300,7 +301,11 @@ class _Fault:
             if is_first_use:
                 await probes.create_keys(alive[0], created_at)
 
-            refusals = await self._send_first_requests(probes, at_once, tasks, in_flight.fault_began_s)
+            refusals = await self._send_first_requests(probes, at_once, tasks)
+            # Only a leader whose majority has fallen silent has a known time for which it still believes that it leads.
+            is_silent = freezes or self._fault != "kill"
+            if is_silent and not (trial.has_quorum or trial.leader_failed):
+                self.is_late = loop.time() > in_flight.fault_began_s + _IN_TIME_ELECTIONS * self._election_s
             await asyncio.sleep(settled_at - loop.time())
             if freezes:
                 await cluster.fail(trial.failed, "kill")
@@ -327,13 +332,12 @@ class _Fault:
             self.wrong.append(f"a majority had a leader in the usual time, but of {describe(self.in_flight)}")
 
     async def _send_first_requests(
-        self, probes: Probes, at_once: Sequence[Probe], tasks: Tasks, fault_began_s: float
+        self, probes: Probes, at_once: Sequence[Probe], tasks: Tasks
     ) -> list[asyncio.Task[None]]:
-        """Send `at_once`, and note whether the leader gets them in time. Return the tasks that await the responses."""
+        """Send `at_once`, and wait until a live leader has them. Return the tasks that await the responses."""
         # On a busy machine, hundreds of new connections would delay the plain requests, which matter most.
         plain = [probe for probe in at_once if probe.kind in PLAIN]
         others = [probe for probe in at_once if probe.kind not in PLAIN]
-        deadline = fault_began_s + _IN_TIME_ELECTIONS * self._election_s
 
         refusals = []
         for wave in filter(None, (plain, others)):
@@ -341,7 +345,7 @@ class _Fault:
             refusals.append(tasks.start(sending, awaited=True))
             if not self._trial.leader_failed:
                 await asyncio.sleep(POLL_S / 4)  # so that the leader gets the wave before this read
-                self.is_late = not await probes.responds_by(self.leader, deadline)
+                await probes.ping(self.leader)
         return refusals
 
     async def _have_leader_in_time(self, alive: Sequence[str]) -> bool:
