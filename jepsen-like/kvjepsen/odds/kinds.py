@@ -5,8 +5,9 @@ it by that alone. No key is the prefix of another, so a range with `$key` as its
 """
 
 import json
+import math
 import zlib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
 
@@ -17,6 +18,7 @@ from kvjepsen.odds.protocols import NEW, OLD, Etcd, Grpc, Http, Redis, Request, 
 SETTING_NAME: Final = "tombstones_max"
 # Trials that do not send the whole table send one of this many parts of it.
 _PARTS: Final = 12
+_SHORT_TIMEOUT_S: Final = 0.05
 
 
 class Content(Enum):
@@ -42,12 +44,16 @@ class Content(Enum):
 
 @dataclass(frozen=True)
 class Kind:
-    """A row of the table. `holds` is the type of its key, or "" if only the outcome is judged."""
+    """A row of the table. `holds` is the type of its key, or "" if only the outcome is judged.
+
+    `refusal_s_max` bounds its timeout where it has too few nodes.
+    """
 
     name: str
     levels: tuple[str, ...]
     request: Request
     holds: str = "string"
+    refusal_s_max: float = field(default=math.inf, kw_only=True)
 
     @property
     def protocol(self) -> str:
@@ -141,10 +147,11 @@ _ETCD_CREATE: Final = (
 PUT: Final = Write("http/put", LEVELS, _PUT)
 """The plain put. Its outcomes are those from which the availability of each level is computed."""
 DELETE: Final = _delete("http/delete", LEVELS, _DELETE)
+# These two follow a write that is pending at a dead node, so they are not in the table.
+LATER_READ: Final = Read("http/read with KV-Pending", _QUORUM, Http("GET /v1/kv/$key", header="KV-Pending: $stamp"))
 LATER_DELETE: Final = Write(
     "http/delete with KV-Stamp", _QUORUM, Http("DELETE /v1/kv/$key", header="KV-Stamp: $stamp"), after=Content.ABSENT
 )
-"""It follows a write that is pending at a dead node, so it is not in the table."""
 READ: Final = Read("http/read", LEVELS, Http("GET /v1/kv/$key"))
 PLAIN: Final = (PUT, DELETE, READ)
 BACKUP: Final = Read("http/backup", _ONE_QUORUM, Http("GET /v1/snapshot"), "")
@@ -179,6 +186,11 @@ WRITES: Final = (
     _delete("http/stream delete", _QUORUM_ALL, Http("DELETE /v1/streams/$key"), "stream"),
     _unchecked("http/lease grant", _QUORUM, _GRANT),
     SETTING,
+
+    # A write can time out before its node has noticed the fault. It may then be in a log, and take effect later.
+    Write("http/put with a short timeout", _QUORUM_ALL, _PUT, refusal_s_max=_SHORT_TIMEOUT_S),
+    Write("http/named put with a short timeout", _QUORUM_ALL,
+          Http("PUT /v1/kv/$key", "$new", "Idempotency-Key: $key"), refusal_s_max=_SHORT_TIMEOUT_S),
 
     # A write that changes nothing reports what the key holds, so it needs a majority too.
     Write("http/delete of an absent key", _ONE_QUORUM, _DELETE, after=Content.ABSENT),

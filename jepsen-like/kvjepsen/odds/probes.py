@@ -21,6 +21,7 @@ from typing import Final, Protocol
 from kvjepsen.odds.kinds import (
     DELETE,
     LATER_DELETE,
+    LATER_READ,
     PUT,
     READ,
     SETTING,
@@ -153,7 +154,8 @@ class Probes:
         async def expect_refusal(probe: Probe) -> None:
             for first, request in self._first_requests(probe):
                 await self._send(first, request, _FIRST_REQUEST_S)
-            await self._send(probe, probe.kind.request, timeout_s if probe.kind.protocol == "http" else hold_s)
+            wait_s = timeout_s if probe.kind.protocol == "http" else hold_s
+            await self._send(probe, probe.kind.request, min(wait_s, probe.kind.refusal_s_max))
             if probe.reply is not None:
                 self._report("refusal", f"{self._role(probe.node)} served {probe} {when}, {self._situation}")
             elif probe.is_committed and not self.serves("quorum"):
@@ -275,9 +277,13 @@ class Probes:
 
         await self._in_parallel(expect, [write for write in writes if write.reply is not None])
 
-    async def supersede(self, pending: Probe, node: str) -> None:
-        """Delete the key of a write that is pending at a dead node. That write must then never take effect."""
-        pending.superseded_by = Probe(LATER_DELETE, "quorum", node, pending.key)
+    async def supersede(self, pending: Probe) -> None:
+        """Read and delete the key of a write that is pending at a dead node, as its client.
+
+        That write must block neither request, and must then never take effect.
+        """
+        await self._insist(Probe(LATER_READ, "quorum", self.alive[-1], pending.key), written=pending.reply)
+        pending.superseded_by = Probe(LATER_DELETE, "quorum", self.alive[0], pending.key)
         await self._insist(pending.superseded_by, written=pending.reply)
 
     async def _is_listening(self, node: str) -> bool:

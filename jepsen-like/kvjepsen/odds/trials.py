@@ -67,6 +67,8 @@ _CLOSE_S: Final = 0.1  # until the other nodes have seen the connections of a ki
 _LONG_FAULT_S: Final = max(limits.REDIS_COMMAND_S_MAX, limits.PEER_SILENCE_S_MAX) + 1
 # Writes at ALL begin this far apart, so that a crash meets them at every stage.
 _STAGGER_S: Final = 0.002
+_BEFORE_KILL: Final = " before it was killed"
+_BEFORE_CRASH: Final = " before all nodes were killed"
 
 
 class TrialCluster(Protocol):
@@ -256,7 +258,7 @@ class _Fault:
         probes = Probes(self._cluster, kinds, f"{self.prefix}key-", self.leader)
         try:
             if is_total_crash:
-                await self._crash_all(probes, to_serve, supersedes=to_serve == kinds)
+                await self._crash_all(probes, to_serve, thorough=to_serve == kinds)
             else:
                 await self._fail_subset(probes, to_refuse, to_serve, freezes=freezes, new_cluster=new_cluster)
         except NotReady as error:
@@ -366,10 +368,10 @@ class _Fault:
             await self._cluster.restore(self._trial.failed, self._fault)
             await asyncio.gather(*reading)
 
-    async def _crash_all(self, probes: Probes, kinds: Sequence[Kind], *, supersedes: bool) -> None:
+    async def _crash_all(self, probes: Probes, kinds: Sequence[Kind], *, thorough: bool) -> None:
         """Kill all nodes amid writes at ALL. Restart one alone, kill it amid writes at ONE, and restart it again.
 
-        With `supersedes`, it then stays down while a client deletes one of its pending writes at the others.
+        If `thorough`, it then stays down while its client goes on at the others. In the end the leader restarts alone.
         """
         cluster = self._cluster
         followers = [name for name in cluster.names if name != self.leader] or [self.leader]
@@ -387,26 +389,47 @@ class _Fault:
         await cluster.fail([self.leader], "kill")
         probes.alive = [alone]
         await cluster.restart(alone)
-        await probes.expect_kept(at_all, alone, "one", " before all nodes were killed")
+        await probes.expect_kept(at_all, alone, "one", _BEFORE_CRASH)
         await asyncio.gather(
             probes.expect_refusals(refusals, "after its restart", _REFUSAL_S, _REFUSAL_S),
             probes.expect_service(service, kinds, "all"),
         )
+
+        if thorough:  # so that its pending writes are from several starts
+            await cluster.fail([alone], "kill")
+            await cluster.restart(alone)
+            await probes.expect_kept([probe for probe in service if probe.kind is PUT], alone, "one", _BEFORE_KILL)
 
         # A write that is acknowledged before its sync is the first to return. After this restart the node gets no
         # further write, which could be what makes it hand off the earlier ones.
         await probes.write_until(at_one, partial(cluster.fail, [alone], "kill"), 0.0, _REFUSAL_S)
         await cluster.restart(alone)
         pending = [probe for probe in service if probe.kind is PUT] + at_one
-        await probes.expect_kept(pending, alone, "one", " before it was killed")
+        await probes.expect_kept(pending, alone, "one", _BEFORE_KILL)
 
         others = [name for name in cluster.names if name != alone]
-        if supersedes and is_available("quorum", len(cluster.names), failures=1) and not probes.wrong:
+        if thorough and is_available("quorum", len(cluster.names), failures=1) and not probes.wrong:
             await cluster.fail([alone], "kill")
             await cluster.restore(others, "kill")
             probes.alive = others
-            await probes.supersede(pending[0], others[0])
+            await probes.supersede(pending[0])
 
+        await cluster.restore(cluster.names, "kill")
+        leader = await wait_healthy(cluster)
+        if thorough and others and not probes.wrong:
+            await self._restart_leader_alone(probes, leader)
+
+    async def _restart_leader_alone(self, probes: Probes, leader: str) -> None:
+        """Kill all nodes after one write at ALL. No later write may be what stores its commit on the leader's disk."""
+        cluster = self._cluster
+        probes.alive = cluster.names
+        last = probes.plan([PUT], ["all"], [leader])
+        await probes.expect_service(last, (), "all")
+        await cluster.fail(cluster.names, "kill")
+
+        probes.alive = [leader]
+        await cluster.restart(leader)
+        await probes.expect_kept(last, leader, "one", _BEFORE_CRASH)
         await cluster.restore(cluster.names, "kill")
         await wait_healthy(cluster)
 

@@ -69,11 +69,16 @@ CASES = [
     case(lies.one_is_not_synced, ALL_DOWN, "http/(put|delete) at ONE"),
     case(lies.all_succeeds_if_a_voter_dies, ALL_DOWN, "at ALL", rows=MANY_PUTS),
     case(lies.one_needs_a_leader_after_a_restart, ALL_DOWN, "did not serve http/put at ONE"),
+    case(lies.leader_does_not_store_its_commit, ALL_DOWN, r"\(the leader before the fault\) showed nothing .* at ALL"),
+    case(lies.one_keeps_only_the_writes_of_its_last_start, ALL_DOWN, "http/(put|delete) at ONE"),
+    case(lies.dead_node_blocks_its_client, ALL_DOWN, "did not serve http/(read with KV-Pending|delete with KV-Stamp)"),
     case(lies.pending_write_always_wins, ALL_DOWN, "KV-Stamp .* holds the new value|says committed in the end"),
 
     case(partial(lies.receipts_say, "committed", "pending"), FOLLOWER_ALONE, "says committed with 1 of 3 nodes alive"),
     case(partial(lies.receipts_say, "unknown", "committed"), ALL_ALIVE, "says unknown in the end"),
     case(lies.all_is_refused_but_applied, ONE_DOWN, "at ALL was refused by n. as not applied, but took effect"),
+    case(lies.timeout_is_called_not_applied, LEADER_ALONE, "timeout at QUORUM was refused .* but took effect",
+         "pause", rows=["http/put with a short timeout"]),
     case(lies.all_is_called_committed_but_dropped, ONE_DOWN, "at ALL was reported as committed by n., but its key"),
     case(lies.setting_keeps_its_value, ALL_ALIVE, "the setting has none of the new values", rows=["http/setting"]),
 ]

@@ -11,6 +11,7 @@ from kvstore import write_failures
 from kvstore.errors import KvError, NoLeader, NoQuorum
 from kvstore.model import commands
 from kvstore.model.primitives import Level
+from kvstore.node.hinted import hints
 from kvstore.node.hinted.barrier import HintBarrier
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.hinted.local_writes import LocalWrites
@@ -22,6 +23,7 @@ from kvstore.node.store import NO_ACKS
 from kvstore.node.writes import repetitions
 from kvstore.node.writes.leader_writes import LeaderWrites
 from kvstore.node.writes.writes import Writes
+from kvstore.raft.leader import Leadership
 from kvstore.state.effects import hint_order
 from kvstore.testing.cluster import SimNode
 
@@ -257,3 +259,26 @@ def setting_keeps_its_value():
         original(self, pending, [unchanged if type(op) is commands.SetSetting else op for op in ops], *rest)
 
     return wrap(Writes, "submit", submit)
+
+
+def leader_does_not_store_its_commit():
+    def behind(original, self, index):
+        is_applied = self._context.core.applied_index >= index
+        return [name for name in original(self, index) if name != self._context.name or not is_applied]
+
+    return wrap(Leadership, "behind", behind), mock.patch.object(Leadership, "must_sync_commit_index", False)
+
+
+def one_keeps_only_the_writes_of_its_last_start():
+    def read_records(original, journal):
+        records = list(original(journal))
+        last_epoch = max((getattr(record, "epoch", 0) for _, record in records), default=0)
+        return [
+            (position, record) for position, record in records if getattr(record, "epoch", last_epoch) == last_epoch
+        ]
+
+    return wrap(hints, "read_records", read_records)
+
+
+def dead_node_blocks_its_client():
+    return mock.patch.object(HintBarrier, "_abandon", return_value=None)
