@@ -2,8 +2,7 @@
 
 1. It imports the sources of the standard library, and kills the leader halfway. Each acknowledged write is recorded in
    a ledger, and read back through every node. Puts without retries are in flight at the other nodes meanwhile.
-2. It runs one availability trial of the harness for each number of failed nodes, and one that leaves the leader alone.
-   Then it checks the ledger again.
+2. It runs one availability trial of the harness for each number of failed nodes, and checks the ledger again.
 3. It weights those trials, and compares the result with the formulas.
 
 The exit code is 0 only if nothing was lost and every prediction held. The cluster is left running.
@@ -34,7 +33,7 @@ from kvjepsen.odds.cells import formulas, weighted_estimate
 from kvjepsen.odds.clusters import RealCluster, election_settings
 from kvjepsen.odds.in_flight import InFlightWrites, describe
 from kvjepsen.odds.kinds import BACKUP, KINDS, SETTING
-from kvjepsen.odds.plan import LEVELS, Layout, Trial, is_available
+from kvjepsen.odds.plan import LEVELS, Layout, Trial, is_available, node_names
 from kvjepsen.odds.results import Observation
 from kvjepsen.odds.trials import run_trial, verify_in_flight
 from kvjepsen.run.ledger import Ledger, RecordingClient, audit_by_range
@@ -43,6 +42,8 @@ from kvstore.errors import KvError, LocalError
 from kvstore.util.tasks import Tasks
 
 NODES: Final = 3
+# With two nodes down, the leader is left alone: only then can it show that it commits without a majority.
+TRIALS: Final = tuple(Trial(NODES, node_names(down), leader_failed=down in (1, NODES)) for down in range(NODES + 1))
 
 _DOWN_PROBABILITY: Final = 0.1
 _PREFIX: Final = "python-{}.{}.{}".format(*sys.version_info[:3])
@@ -72,9 +73,7 @@ async def run(cluster: Cluster) -> list[str]:
         return problems
 
     click.echo("\n2. Kill nodes, and write at each level (predicted / happened)")
-    observations = [await trials.run_with_nodes_down(count, leader_failed=count > 0) for count in range(NODES + 1)]
-    # Only a leader that is left alone can show that the store commits without a majority.
-    observations.append(await trials.run_with_nodes_down(NODES - 1, leader_failed=False))
+    observations = [await trials.run_trial(trial) for trial in TRIALS]
     _show(trial_lines(observations))
     problems = await _audit(cluster, ledger, prefixes)
 
@@ -193,9 +192,7 @@ class _TrialCluster(RealCluster):
         # In a reused cluster, the writes of an earlier run must not pass for those of this one.
         self.key_prefix = f"quickstart:{secrets.token_hex(4)}"
 
-    async def run_with_nodes_down(self, count: int, *, leader_failed: bool) -> Observation:
-        """Run a trial that kills `count` nodes."""
-        trial = Trial(NODES, tuple(self.names[:count]), leader_failed)
+    async def run_trial(self, trial: Trial) -> Observation:
         return await run_trial(
             self,
             trial,
@@ -209,20 +206,19 @@ class _TrialCluster(RealCluster):
 
 
 def trial_lines(observations: Sequence[Observation]) -> Iterator[str]:
-    """The table of predictions and outcomes. `observations` begins with one for each number of failed nodes."""
-    rows = [[_down(each.trial), *(_cell(each, level) for level in LEVELS)] for each in observations]
+    """The table of predictions and outcomes. `observations` is indexed by the number of nodes that were down."""
+    rows = [
+        [f"{down} of {NODES}", *(_cell(observation, level) for level in LEVELS)]
+        for down, observation in enumerate(observations)
+    ]
     yield from output.aligned(["down", *map(str.upper, LEVELS)], rows)
 
     # After its nodes return, a trial reads each write back and checks its receipt.
     one_left = observations[NODES - 1]
     if one_left.served("one") and not one_left.wrong:
-        yield "With two down, the write at ONE was pending. They returned, and it arrived."
+        yield "The lone leader's write at ONE was pending. The others returned, and it arrived."
     if any(observation.late for observation in observations):
         yield "This machine is busy: the leader may have noticed that it was alone before the first writes arrived."
-
-
-def _down(trial: Trial) -> str:
-    return "followers" if trial.failed and not trial.leader_failed else f"{len(trial.failed)} of {NODES}"
 
 
 def _cell(observation: Observation, level: str) -> str:

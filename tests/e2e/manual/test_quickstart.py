@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from kvcli import quickstart
 from kvcluster.lifecycle import destroy
 from kvcluster.supervisor import Cluster
-from kvjepsen.odds.plan import LEVELS, Trial, node_names
+from kvjepsen.odds.plan import LEVELS
 from kvjepsen.odds.results import Observation
 from tests.support.commands import run_module
 from tests.support.pages import blocks
@@ -26,17 +26,15 @@ def without_import_figures(text):
 
 @pytest.fixture
 def observations():
-    """Those of a correct cluster, by the number of nodes that were down. The last leaves the leader alone."""
+    """Those of a correct cluster, by the number of nodes that were down."""
     served = [("one", "quorum", "all"), ("one", "quorum"), ("one",), ()]
-    trials = [Trial(3, node_names(down), leader_failed=down > 0) for down in range(4)]
-    trials.append(Trial(3, node_names(2), leader_failed=False))
     return [
         Observation(
             trial,
             "n1",
             {level: "acknowledged" if level in served[len(trial.failed)] else "refused" for level in LEVELS},
         )
-        for trial in trials
+        for trial in quickstart.TRIALS
     ]
 
 
@@ -46,12 +44,12 @@ def test_the_readme_shows_the_tables_of_a_correct_cluster(observations):
         assert "\n   ".join(lines) in SHOWN
 
 
-@pytest.mark.parametrize("row", range(5))
+@pytest.mark.parametrize("down", range(4))
 @pytest.mark.parametrize("level", LEVELS)
-def test_any_other_outcome_is_a_mismatch_and_changes_the_odds(observations, row, level):
-    observations[row].outcomes[level] = "unknown" if observations[row].served(level) else "acknowledged"
+def test_any_other_outcome_is_a_mismatch_and_changes_the_odds(observations, down, level):
+    observations[down].outcomes[level] = "unknown" if observations[down].served(level) else "acknowledged"
 
-    assert f"with {len(observations[row].trial.failed)} down" in next(quickstart.mismatches(observations))
+    assert f"with {down} down" in next(quickstart.mismatches(observations))
     assert "".join(quickstart.trial_lines(observations)).count("WRONG") == 1
     assert "\n   ".join(quickstart.odds_lines(observations)) not in SHOWN
 
@@ -62,8 +60,12 @@ def test_a_lost_pending_write_is_a_mismatch(observations):
     assert "arrived" not in "".join(quickstart.trial_lines(observations))
 
 
+def test_one_trial_leaves_the_leader_alone():
+    assert [len(trial.failed) for trial in quickstart.TRIALS if not trial.leader_failed] == [0, 2]
+
+
 def test_late_requests_are_mentioned_and_are_no_mismatch(observations):
-    observations[-1].late = True
+    observations[2].late = True
     assert "This machine is busy" in "".join(quickstart.trial_lines(observations))
     assert list(quickstart.mismatches(observations)) == []
 
