@@ -95,7 +95,11 @@ def timeout_is_called_committed():
 
 
 def timeout_is_called_not_applied():
-    return wrap(LeaderWrites, "expire", lambda original, *arguments: _with_outcome(original(*arguments), "not_applied"))
+    def expire(original, self, pending):
+        error = original(self, pending)
+        return _with_outcome(error, "not_applied") if self._engine.leads else error
+
+    return wrap(LeaderWrites, "expire", expire)
 
 
 def _with_outcome(error, outcome):
