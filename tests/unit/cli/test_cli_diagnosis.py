@@ -1,5 +1,6 @@
 """The diagnosis added to a failure: what its level needs, and which voters the responding nodes lack."""
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -187,6 +188,23 @@ async def test_without_views_the_cause_is_unknown(lines) -> None:
 )
 async def test_error_that_names_its_cause_gets_no_diagnosis(lines, error) -> None:
     assert await lines(error, HEALTHY) == []
+
+
+async def test_error_that_no_missing_node_can_cause_gets_no_diagnosis(lines) -> None:
+    assert await lines(errors.NotFound("x"), ALONE) == []
+
+
+async def test_other_alarms_do_not_make_a_node_a_removed_one(lines) -> None:
+    alarms = [{"code": "disk_full", "node": "n1"}, {"code": "removed", "node": "n3"}]
+
+    assert await lines(errors.NoQuorum("x"), ALONE._replace(alarms=alarms)) == await lines(errors.NoQuorum("x"), ALONE)
+
+
+async def test_stopped_local_cluster_is_not_blamed_if_another_node_responds_at_its_port(lines, monkeypatch) -> None:
+    stopped = SimpleNamespace(topology=SimpleNamespace(names=["n1"]), state=lambda _name: "dead")
+    monkeypatch.setattr("kvcli.help.connection_help._cluster_at", lambda _endpoints: stopped)
+
+    assert (await lines(errors.NoQuorum("x"), ALONE))[1:] == [down("n2, n3")]
 
 
 async def test_commands_for_a_local_cluster_replace_the_general_advice(lines, monkeypatch) -> None:
