@@ -69,11 +69,12 @@ class Refusals:
 
     def __init__(self, on_refusal: Callable[[str], None]) -> None:
         self._on_refusal = on_refusal
-        self._latest: dict[str, tuple[float, str]] = {}  # by peer: the loop time, and the reason
+        self._latest: dict[str, tuple[asyncio.AbstractEventLoop, float, str]] = {}  # by peer: a loop, its time, why
 
     def record(self, peer: str, reason: str) -> None:
         """Record a refusal, and report it to `on_refusal`."""
-        self._latest[peer] = asyncio.get_running_loop().time(), reason
+        loop = asyncio.get_running_loop()  # kept, because a simulation asks for the reason from outside it
+        self._latest[peer] = loop, loop.time(), reason
         self._on_refusal(peer)
 
     def clear(self, peer: str) -> None:
@@ -84,8 +85,8 @@ class Refusals:
         """Why either side currently refuses the other, or None."""
         if peer not in self._latest:
             return None
-        refused_at, reason = self._latest[peer]
-        age_s = asyncio.get_running_loop().time() - refused_at
+        loop, refused_at, reason = self._latest[peer]
+        age_s = loop.time() - refused_at
         # A refused peer keeps dialing. After a few intervals without another refusal, its process has probably ended.
         return reason if age_s < 3 * limits.PEER_REDIAL_S_MAX else None
 

@@ -81,7 +81,8 @@ def test_emptied_founder_that_meets_a_member_late_waits_and_is_not_removed(clust
 
     cluster.start("n3")
     cluster.run_for(1.0)
-    assert "waits for n3" in cluster.node("n1").ready()
+    assert cluster.node("n1").engine.waits_for == ("n3",)
+    assert "n1 has lost its data" in cluster.node("n1").ready()
 
 
 def test_member_that_was_added_later_prevents_a_second_founding(cluster):
