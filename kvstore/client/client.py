@@ -260,7 +260,7 @@ class AsyncClient(
         return await self.put(
             key,
             encoded,
-            level=level,
+            level=self._level_or_default(level),
             if_absent=if_absent,
             if_exists=if_exists,
             lease=lease,
@@ -406,7 +406,7 @@ class AsyncClient(
         self, key: Data, default: Any = None, *, level: LevelName | None = None, timeout_s: Duration | None = None
     ) -> Any:
         """The value of `key` as text, or `default` if it does not exist. Raises ValueError if it is not UTF-8."""
-        value = await self.get_value(key, level=level, timeout_s=timeout_s)
+        value = await self.get_value(key, level=self._level_or_default(level), timeout_s=timeout_s)
         try:
             return default if value is None else value.decode()
         except UnicodeDecodeError:
@@ -416,7 +416,7 @@ class AsyncClient(
         self, key: Data, default: Any = None, *, level: LevelName | None = None, timeout_s: Duration | None = None
     ) -> Any:
         """The value of `key` parsed as JSON, or `default` if it does not exist. Raises ValueError if it is not JSON."""
-        value = await self.get_value(key, level=level, timeout_s=timeout_s)
+        value = await self.get_value(key, level=self._level_or_default(level), timeout_s=timeout_s)
         try:
             return default if value is None else json.loads(value)
         except (ValueError, RecursionError) as error:
