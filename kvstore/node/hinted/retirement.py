@@ -30,7 +30,6 @@ log = structlog.get_logger()
 
 RETIREMENT_TIMEOUT_S: Final = 30.0
 DRAIN_S_MAX: Final = 1.0
-_CATCH_UP_S_MAX: Final = 1.0
 _RETRY_S: Final = 0.02
 
 
@@ -47,7 +46,8 @@ class Retirement:
         self._drains = drains
         self._hints = hints
         self._catch_up = catch_up
-        self._until = context.deadline_in(0.0)  # until then, the removal may still be committed
+        # Until then, the removal may still be committed. It may have begun just before this process started.
+        self._until = context.deadline_in(RETIREMENT_TIMEOUT_S)
         self._tasks = Tasks("end of retirement", context.loop)
         context.calls.serve(peer_api.RETIRE, self._serve_retire_call)
 
@@ -95,7 +95,7 @@ class Retirement:
                 continue
 
             with suppress(KvError):
-                await self._catch_up(context.deadline_in(_CATCH_UP_S_MAX))
+                await self._catch_up(context.deadline_in(RETIREMENT_TIMEOUT_S))
                 # After a power loss, an older configuration would list this member as a voter again.
                 is_durable = engine.has_stored(engine.name, engine.configuration.index)
                 if is_durable and until == self._until and engine.leader is not None:

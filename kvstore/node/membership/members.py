@@ -174,7 +174,6 @@ class Membership:
         """Retire `member` and remove it. Returns the number of its writes that are lost, or None if that is unknown."""
         name = member.name
         was_voter = self._member(name).voter
-        retiring = self._engine.peer(name)
         within_s = min(RETIRE_S_MAX, RETIRE_TIMEOUT_FRACTION_MAX * (deadline - self._context.loop.time()))
         pending = await self._retirement.retire(name, self._context.deadline_in(within_s))  # None: no response
 
@@ -196,10 +195,6 @@ class Membership:
             if is_unreachable_learner and name in current.voters:
                 # It was never retired, so it may have acknowledged writes since.
                 raise MembershipRefused(f"{name} was promoted while this removal was waiting; retry")
-            connected = self._engine.peer(name)
-            if not force and retiring and connected and connected.incarnation != retiring.incarnation:
-                # A process that starts resumes as soon as it has caught up, so it may have acknowledged writes.
-                raise MembershipRefused(f"{name} restarted while this removal was waiting; retry")
             unreachable = dict.fromkeys(self._engine.unreachable(), UNREACHABLE)
             self._require_majority_without(name, failed | unreachable)
             return membership.without_member(current, name)

@@ -806,7 +806,7 @@ def test_diverged_node_keeps_data_and_refuses_after_restart(cluster):
 
     with pytest.raises(KvError) as refused:
         cluster.run(get(cluster, divergence.up_to_date, b"lost 0", Level.ONE))
-    assert refused.value.code in ("no_quorum", "no_leader")
+    assert refused.value.code == "not_a_voter"
     assert cluster.node(divergence.up_to_date).machine.get(b"lost 0") is not None
 
     cluster.start(divergence.restored)

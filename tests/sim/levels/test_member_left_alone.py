@@ -225,6 +225,7 @@ def added_again_after_a_restart(cluster):
     cluster.kill("n3")
     cluster.run_for(0.5)
     cluster.join("n3")
+    cluster.run_for(RETIREMENT_S + 1.0)
     cluster.rest()
 
 

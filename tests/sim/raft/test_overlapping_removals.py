@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.errors import MembershipRefused
+from kvstore.errors import MembershipRefused, NotAVoter
 from kvstore.model.primitives import Level
 from tests.support.store.sim_levels import (
     heal,
@@ -116,17 +116,17 @@ def test_learner_that_is_promoted_before_it_retires_is_removed(cluster):
     assert name not in voters(cluster)
 
 
-def test_removal_is_refused_if_its_member_has_restarted_and_acknowledged_a_write(cluster):
-    leader, name, _ = leader_and_followers(cluster)
+def test_member_that_restarts_during_its_removal_stays_retired(cluster):
+    _, name, _ = leader_and_followers(cluster)
     finish = pause_removal(cluster, name, after="retire")
     cluster.kill(name)
     cluster.start(name)
     cluster.run_for(1.0)
 
-    cluster.network.block(name, leader)
-    write_one(cluster, name, b"k", b"v")
-    with pytest.raises(MembershipRefused, match="restarted"):
-        finish()
+    with pytest.raises(NotAVoter):
+        write_one(cluster, name, b"k", b"v")
 
-    heal(cluster)
-    assert value(cluster, leader, b"k") == b"v"
+    isolate(cluster, name)
+    assert finish() == 0  # writes that are lost
+    with pytest.raises(NotAVoter):
+        write_one(cluster, name, b"k", b"v")
