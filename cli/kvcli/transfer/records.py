@@ -37,6 +37,7 @@ _COMMON_MEMBERS: Final = frozenset(
 )
 _UNIX_SECONDS_BOUNDS: Final = (10**9, 10**11)  # other numbers are more likely a duration, or milliseconds
 _WORD: Final = re.compile("[A-Z]?[a-z][a-z0-9]*|[A-Z0-9]+(?![a-z])")  # of a name in snake_case or camelCase
+_EXPIRY_WORDS: Final = frozenset({"ttl", "expire", "expires", "expiry", "expiration", "expireat", "expiresat"})
 _UNSET: Final = ("", "0", "-1", "False")
 # What a store assigns to each write. It is not data, and starts again in the copy.
 _REVISION_MEMBERS: Final = frozenset({"create_revision", "mod_revision", "version", "stamp"})
@@ -82,7 +83,7 @@ def parse_record(item: Any, form: str | None = None) -> Record:
     has_lease = bool(lease) and str(lease) != "0"
     ignored = _ignored_members(item, form or format_of(item), typed)
     for name in ignored:
-        if _changes_meaning(name, item[name]):
+        if _changes_meaning(name, item[name], has_deadline=expires_at_ms is not None):
             raise ValueError(f'"{name[:64]}" seems to give an expiry or encoding that is unknown: convert or remove it')
 
     return Record(
@@ -103,19 +104,19 @@ def _deadline_ms(item: dict[str, Any]) -> int | None:
 
 def _expiration_ms(item: dict[str, Any]) -> int | None:
     expiration = item.get("expiration")
-    if expiration is None or str(expiration) == "0":
+    if expiration is None or str(expiration) in _UNSET:
         return None
     return whole_number("expiration", expiration, *_UNIX_SECONDS_BOUNDS) * 1_000
 
 
 def _deadline_of_ttl_ms(item: dict[str, Any]) -> int | None:
     ttl_members = [name for name in _TTL_MEMBERS if item.get(name) is not None]
-    if len(ttl_members) > 1:
+    if len(ttl_members) > 1 and ttl_members[1] != "expiration_ttl":  # earlier releases ignored that one
         raise ValueError(f'give "{ttl_members[0]}" or "{ttl_members[1]}", but not both')
     if not ttl_members:
         return None
 
-    (name,) = ttl_members
+    name = ttl_members[0]
     is_in_ms = name == "ttl_ms"
     ttl = whole_number(name, item[name], _ABSENT) if is_in_ms else _seconds(name, item[name])
     # In redis-dump, 0 is less than a second. Elsewhere it commonly means no time to live.
@@ -159,14 +160,14 @@ def _ignored_members(item: dict[str, Any], form: str, typed: bool) -> tuple[str,
     return tuple(sorted(names))
 
 
-def _changes_meaning(name: str, value: Any) -> bool:
-    """Whether an unknown member seems to say that the key expires, or that its value is encoded."""
+def _changes_meaning(name: str, value: Any, *, has_deadline: bool) -> bool:
+    """Whether an unknown member seems to give the only expiry of its key, or to say that its value is encoded."""
     if str(value) in _UNSET:
         return False
     words = [word.lower() for word in _WORD.findall(name)]
     if "encoding" in words:  # dumps of Redis also name its internal encodings, which do not matter
         return str(value).lower() in ("base64", "base64url", "hex", "gzip")
-    return any(word in ("ttl", "base64") or word.startswith("expir") for word in words)
+    return "base64" in words or not (has_deadline or _EXPIRY_WORDS.isdisjoint(words))
 
 
 def encode_line(key: bytes, value: bytes) -> bytes:

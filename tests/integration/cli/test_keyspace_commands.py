@@ -435,6 +435,24 @@ async def test_file_is_refused_if_it_has_an_unknown_encoding_or_expiry(kv, store
     assert not typed_values(store, b"new/")
 
 
+@pytest.mark.parametrize(
+    ("members", "hours"),
+    [
+        ({"ttl": 3_600, "expires_at": "2030-01-01"}, 1),
+        ({"ttl": 3_600, "expiration_ttl": 3_600}, 1),
+        ({"ttl": -1, "expiration": -1}, None),
+        ({"expired": "no"}, None),
+    ],
+    ids=json.dumps,
+)
+async def test_record_whose_expiry_is_clear_is_imported(kv, store: MemoryStore, members: dict, hours) -> None:
+    write_lines({"key": "new/key", "value": "x", **members})
+
+    await kv("import file")
+
+    assert [ttl for _, ttl in typed_values(store, b"new/").values()] == [hours]
+
+
 async def test_members_that_are_not_stored_get_a_warning(kv) -> None:
     write_lines(
         {"key": "a", "flags": 42, "value": "eA=="},
