@@ -39,6 +39,7 @@ def add(cluster: Cluster, connect: Connect, name: str | None, timeout_s: float) 
         listed = {member.name: member for member in client.cluster().members}
         if name in roster.lost and name in listed:
             client.remove_member(name, force=True)
+            cluster.report(f"removed the former {name}; any writes at level one that only it held are lost")
             del listed[name]
         elif name in listed and (listed[name].voter or name not in roster.members):
             raise _already_member(roster, name)

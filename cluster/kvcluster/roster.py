@@ -154,6 +154,8 @@ class Roster:
         topology = self.topology
         if self.conditions[name] == "running" or name not in self.voters or topology.has_data(name):
             return False
+        if topology.data_dir(name).is_symlink() and not topology.data_dir(name).exists():
+            return False  # its disk may only be unmounted
 
         # A founder that has never started has no data either.
         if self._newest_view is not _NO_MEMBERS:

@@ -236,8 +236,9 @@ class Cluster:
             elif running:
                 self._progress(f"{', '.join(running)} {'is' if len(running) == 1 else 'are'} running already")
 
-            # The directory may be a copy of a running cluster, whose members a started node would disturb.
-            twin = node_that_runs_elsewhere(self.topology, self.dead_nodes())
+            # An idle directory may be a copy of a running cluster, whose members a started node would disturb.
+            dead = self.dead_nodes()
+            twin = node_that_runs_elsewhere(self.topology, dead) if dead == self.topology.names else None
             for name in self._with_proxies([*names, twin] if twin else names):
                 if self.state(name) == "dead":
                     self._wait_for_ports(name)

@@ -335,14 +335,16 @@ def _open_with_proxies(directory: Path | None) -> "Cluster":
 
 
 def _require_alive(local_cluster: "Cluster", names: Sequence[str]) -> None:
-    """Raise NotReady if one of the nodes has no process that could get a signal."""
+    """Name the nodes that have no process to get a signal. Raise NotReady if none of them has one."""
     from kvcluster.roster import Roster
     from kvcluster.supervisor import NotReady
 
     dead = [name for name in local_cluster.dead_nodes() if name in names]
+    problem = f"{', '.join(dead)} {'is' if len(dead) == 1 else 'are'} not running"
+    if set(dead) == set(names):
+        raise Roster.of(local_cluster).advise_start(NotReady(f"{problem}; nothing was done"), dead)
     if dead:
-        error = NotReady(f"{', '.join(dead)} {'is' if len(dead) == 1 else 'are'} not running; nothing was done")
-        raise Roster.of(local_cluster).advise_start(error, dead)
+        output.message(problem)
 
 
 def _apply_to_nodes(

@@ -88,7 +88,8 @@ def remove(name: str, force: bool, directory: Path | None) -> None:
     """Remove the member NAME from the running cluster. On this machine, this also stops the node and deletes its data.
     For separate hosts, it also updates the profile and the Prometheus job.
 
-    Refused if NAME is unreachable: it may hold the only copy of writes at level one, which --force gives up.
+    Refused if NAME is unreachable: it may hold the only copy of writes at level one, which --force gives up. A local
+    node whose data is gone needs no --force.
     """
     local_directory = _local_directory(directory, name)
     if local_directory is None:
@@ -128,6 +129,8 @@ def _local_directory(given: Path | None, name: str | None) -> Path | None:
         if folders.kind_of(local) == "hosts":
             choice = cluster_hosts.dir_choices([local])
             raise click.UsageError(f"{local} is for separate hosts, where KV_CLUSTER_DIR does not apply. Add {choice}.")
+        if re.search(r"\w[.:]", name or "") and not (folders.kind_of(local) and name in Topology.load(local).names):
+            return None  # the address of a host, given in the wrong working directory
         return find_directory(None) if folders.kind_of(local) == "local" or _is_local_name(name) else None
 
     if folders.kind_of(local) == "local" and (_is_local_name(name) or name in Topology.load(local).names):

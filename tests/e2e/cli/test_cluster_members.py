@@ -264,3 +264,28 @@ def test_refused_change_leaves_the_directory_as_it_was(start):
         shell.run("add", code=4)
 
     assert (shell.cluster.topology, set((shell.directory / "tls").iterdir())) == before
+
+
+def test_restart_is_not_refused_for_another_node_that_runs_without_its_pid_file(start, tmp_path):
+    shell = start(3)
+    pid_file = shell.cluster.topology.home("n3") / "pid"
+    pid_file.rename(tmp_path / "pid")
+    try:
+        shell.cluster.stop("n1")
+        startup.launch(shell.cluster, ["n1"])
+    finally:
+        (tmp_path / "pid").rename(pid_file)
+
+    assert shell.cluster.dead_nodes() == []
+
+
+def test_resume_skips_a_dead_node(start):
+    shell = start(2)
+    shell.run("kill n1")
+    shell.run("pause n2")
+
+    shell.run("resume n1", code=4)
+    shell.run("resume n1 n2")
+
+    assert "n1 is not running" in shell.stderr
+    assert shell.cluster.condition("n2") == "running"

@@ -128,6 +128,8 @@ def test_command_for_hosts_refuses_a_local_directory(capsys, command, flag):
         ("kv-cluster", "", "add", "local"),
         ("kv-cluster", "", "add kv4", "local"),
         ("kv-quickstart", "", "remove n3", "local"),
+        ("kv-quickstart", "", "add 127.0.0.4", "hosts"),
+        ("kv-cluster", "", "remove kv3.example.com", "hosts"),
         ("", "kv-production", "add n4", "hosts"),
         ("", "kv-production", "add", "needs HOST"),
         ("kv-cluster", "kv-production", "add kv4", "hosts"),

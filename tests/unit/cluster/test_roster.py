@@ -192,3 +192,12 @@ def test_only_a_node_that_must_join_needs_the_others_started(topology, name, com
     wipe(topology, "n4")
     alone = roster(topology, view("n1", "n1 n2 n3 n4"), dead="n2 n3 n4")
     assert commands_of(alone.advise_start(Exception(), [name])) == commands
+
+
+def test_data_on_a_disk_that_is_not_mounted_is_not_lost(topology, tmp_path):
+    topology.data_dir("n4").rename(tmp_path / "disk")
+    led = roster(topology, view("n1", "n1 n2 n3 n4", leader="n1"), dead="n4")
+    assert led.lost == ["n4"]
+
+    topology.data_dir("n4").symlink_to(tmp_path / "mount point" / "data")
+    assert led.lost == []
