@@ -25,6 +25,11 @@ _EDN_START: Final = re.compile(r"\s*(;|[\[(]?\s*(\{|#[a-z]|$))")
 _COLUMNS: Final = r"(?P<process>[0-9]+|:\S+)\s+(?P<type>:\S+)\s+(?P<f>\S+)\s*(?P<rest>.*)"
 _TXT_LINE: Final = re.compile(rf"^\s*{_COLUMNS}")
 _LOG_LINE: Final = re.compile(rf"jepsen\.(?:util|print)(?::| -)?\s+{_COLUMNS}")
+# A line that begins like this is an operation, even if the rest of it is damaged.
+_OPERATION_STARTS: Final = {
+    _TXT_LINE: re.compile(r"^[0-9]+ *\t"),
+    _LOG_LINE: re.compile(r"jepsen\.(?:util|print)(?::| -)?\s+[0-9]+ *\t"),
+}
 
 
 class _Event(NamedTuple):
@@ -98,6 +103,8 @@ def _text_events(lines: Iterator[tuple[int, str]]) -> Iterator[_Event]:
             layout = _layout_of(text)
         match = layout and layout.search(text)
         if not match:
+            if layout and _OPERATION_STARTS[layout].search(text):
+                raise ValueError("not a line of Jepsen's")  # its operation would count as unfinished
             continue
 
         process, event, f, rest = match.groups()

@@ -205,3 +205,11 @@ def test_edn_is_read_as_json():
 
 def test_every_format_is_offered():
     assert chaos._FORMATS == formats.FORMATS
+
+
+@pytest.mark.parametrize("layout", ["jepsen.log", "early log", "history.txt"])
+def test_damaged_operation_is_refused(tmp_path, layout):
+    events = [*succeeds(":write", "1"), ("1", ":invoke", ":read", "nil"), ("1", "ok", ":read", "7")]
+
+    with pytest.raises(BadHistory, match="not a line of Jepsen's"):
+        read(tmp_path, LAYOUTS[layout](events))
