@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import errno
 import json
 import random
 import statistics
@@ -80,7 +81,12 @@ class RealCluster:
     async def connect(self, name: str, listener: Listener) -> Streams:
         node = self.cluster.topology.node(name)
         ports = {"http": node.http_port, "redis": node.redis_port, "etcd": node.etcd_port}
-        return await asyncio.open_connection(HOST, ports[listener])
+        try:
+            return await asyncio.open_connection(HOST, ports[listener])
+        except OSError as error:
+            if error.errno in (errno.EMFILE, errno.ENFILE):  # the request would count as refused by the node
+                raise SetupFailed("the trial needs more open files: raise the limit with 'ulimit -n'") from error
+            raise
 
     def have_leader(self, names: Sequence[str]) -> bool:
         """That is never known: by the time that real nodes have responded, it may have changed."""

@@ -27,6 +27,7 @@ class Content(Enum):
     ABSENT = "nothing"
     OLD = "the old value"
     NEW = "the new value"
+    OTHER = "another value"
     PRESENT = "a value"
 
     @classmethod
@@ -36,6 +37,14 @@ class Content(Enum):
             if value in text or to_base64(value) in text:
                 return content
         return cls.ABSENT
+
+    @classmethod
+    def of_stored(cls, key_type: str, elements: list[object]) -> "Content":
+        """What a key holds, given its part of a dump. A string must be exactly what was written."""
+        if key_type == "string":
+            return {NEW: cls.NEW, OLD: cls.OLD}.get(str(elements[0]), cls.OTHER)
+        content = cls.of_value(json.dumps(elements))
+        return cls.PRESENT if content is cls.ABSENT else content
 
     def agrees_with(self, other: "Content") -> bool:
         """Whether both can describe the same key."""

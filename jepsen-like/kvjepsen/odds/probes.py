@@ -222,7 +222,9 @@ class Probes:
         for read in reads:
             # A read stops waiting for the pending write of a stalled node, so a busy machine could make it miss one.
             is_sure = read.follows == write.level and (write.level != "one" or self._cluster.has_virtual_time)
-            if is_sure and read in more_reads and self.serves(read.levels[0]):
+            # A delete that is sent again can find its key absent, and then has no revision for the read to name.
+            is_named = write.reply is not None and write.reply.status != 404
+            if is_sure and is_named and read in more_reads and self.serves(read.levels[0]):
                 yield Probe(read, read.levels[0], neighbour, write.key)
 
     async def expect_shown(self, write: Probe, reads: Iterable[Probe], when: str = "") -> None:
@@ -335,8 +337,7 @@ class Probes:
 
             page = json.loads(reply.text)
             for part in page["parts"]:
-                content = Content.of_value(json.dumps(part["value"]))
-                contents[part["key"]] = Content.PRESENT if content is Content.ABSENT else content
+                contents[part["key"]] = Content.of_stored(part["type"], part["value"])
             if page["cursor"] is None:
                 return contents
             cursor = f"&cursor={page['cursor']}"

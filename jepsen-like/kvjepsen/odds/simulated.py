@@ -37,7 +37,7 @@ from kvstore.raft.context import RaftSettings
 from kvstore.testing import LOST, InvariantBroken, NodeFailed, NothingLeft, OutOfTime, SimCluster
 from kvstore.testing.cluster import SimNode, silence_logs
 
-BATCH_TRIALS: Final = 20
+BATCH_TRIALS: Final = 1  # a trial takes seconds, and the budget is checked between batches
 _REQUEST_TIMEOUT_S: Final = 1.0
 _READ_TIMEOUT_S: Final = 5.0
 _TRIAL_S_MAX: Final = 300.0

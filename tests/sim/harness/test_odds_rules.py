@@ -80,6 +80,7 @@ CASES = [
     case(lies.timeout_is_called_not_applied, LEADER_ALONE, "timeout at QUORUM was refused .* but took effect",
          "pause", rows=["http/put with a short timeout"]),
     case(lies.all_is_called_committed_but_dropped, ONE_DOWN, "at ALL was reported as committed by n., but its key"),
+    case(lies.handoff_alters_the_value, ALL_ALIVE, "at ONE was acknowledged by n., but its key holds another value"),
     case(lies.setting_keeps_its_value, ALL_ALIVE, "the setting has none of the new values", rows=["http/setting"]),
 ]
 # fmt: on

@@ -286,3 +286,10 @@ def one_keeps_only_the_writes_of_its_last_start():
 
 def dead_node_blocks_its_client():
     return mock.patch.object(HintBarrier, "_abandon", return_value=None)
+
+
+def handoff_alters_the_value():
+    def append_write(original, self, key, value, *rest):
+        return original(self, key, value and value + b"!", *rest)
+
+    return wrap(hints.HintLog, "append_write", append_write)

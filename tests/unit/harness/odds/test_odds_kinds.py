@@ -1,12 +1,19 @@
 """The table of a trial's requests has a row for everything that takes a level."""
 
+import errno
 from collections import defaultdict
+from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
+from kvcli import quickstart
+from kvjepsen.odds.clusters import RealCluster
 from kvjepsen.odds.kinds import DELETE, KINDS, PUT, READ, READS, WRITES, Content, part_of
 from kvjepsen.odds.plan import LEVELS
-from kvjepsen.odds.protocols import Http, Redis
+from kvjepsen.odds.probes import Probe, Probes
+from kvjepsen.odds.protocols import Call, Http, Redis, Reply
+from kvjepsen.run.setup import SetupFailed
 from kvstore.http.routes import ROUTES, match_path
 from kvstore.redis.commands import COMMANDS
 
@@ -79,3 +86,30 @@ def test_the_parts_cover_the_table_and_each_has_the_plain_requests():
 def test_a_value_agrees_with_any_content_but_nothing():
     assert [content for content in Content if not Content.PRESENT.agrees_with(content)] == [Content.ABSENT]
     assert not Content.OLD.agrees_with(Content.NEW)
+
+
+def test_quick_start_needs_no_time_to_live_at_one():
+    """Its cluster may have been started by an earlier release."""
+    with_ttl = [kind for kind in quickstart._KINDS if "ttl_seconds" in kind.request.line + kind.request.body]
+
+    assert with_ttl
+    assert [kind.name for kind in with_ttl if "one" in kind.levels] == []
+
+
+async def test_request_that_lacks_a_file_descriptor_does_not_count_as_refused(monkeypatch):
+    monkeypatch.setattr("asyncio.open_connection", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
+    call = Call(partial(RealCluster.connect, Mock(), "n1"), "key", "quorum", timeout_s=1.0)
+
+    with pytest.raises(SetupFailed, match="ulimit -n"):
+        await PUT.request.send(call)
+
+
+async def test_no_read_names_the_revision_of_a_delete_that_found_nothing():
+    def reads_after(reply):
+        probes = Probes(Mock(names=["n1", "n2"]), KINDS, "key-", leader="n1")
+        delete = Probe(DELETE, "quorum", "n1", "key", reply=reply)
+        return {read.kind.name for read in probes._sure_reads(delete, KINDS)}
+
+    assert reads_after(Reply(status=200, revision=5)) - reads_after(Reply(status=404)) == {
+        "http/read with min_revision"
+    }
