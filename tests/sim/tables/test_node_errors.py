@@ -75,9 +75,10 @@ def test_node_without_a_majority_names_the_missing_voters(cluster):
     isolate(cluster, "n1")
     cluster.run_for(4.0)
 
-    for outcome, requests in ((None, READS), ("not_applied", [put(), put(ALL), keep_alive, add_member])):
+    for outcome, requests in ((None, READS), ("not_applied", [put(), keep_alive, add_member])):
         for request in requests:
             assert_fails(cluster, "n1", request, "no_quorum", outcome, required=2, missing=("n2", "n3"))
+    assert_fails(cluster, "n1", put(ALL), "no_quorum", "not_applied", required=3, missing=("n2", "n3"))
     assert_fails(cluster, "n1", get(ONE, max_staleness_s=1.0), "timeout", None)
 
 
