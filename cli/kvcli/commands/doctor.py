@@ -1,6 +1,7 @@
 """`kv doctor`: collects the state of every node, checks it, and suggests remedies."""
 
 import asyncio
+import itertools
 import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
@@ -61,10 +62,11 @@ def _print_report(report: "Report", everything: bool) -> None:
     if everything:
         for result in report.results:
             output.write_line(f"{result.verdict:7}  {result.name:12}  {result.seen}")
-    for finding in report.findings:
-        output.write_line(f"{'PROBLEM' if finding.exit_code else 'advice'}: {finding.detail}")
-        if finding.todo:
-            output.write_line(f"    {finding.todo}")
+    for todo, findings in itertools.groupby(report.findings, key=lambda finding: finding.todo):
+        for finding in findings:
+            output.write_line(f"{'PROBLEM' if finding.exit_code else 'advice'}: {finding.detail}")
+        if todo:
+            output.write_line(f"    {todo}")
 
     verdicts = [result.verdict for result in report.results]
     skipped = f", {verdicts.count('skipped')} skipped" if "skipped" in verdicts else ""
@@ -92,7 +94,7 @@ async def gather(options: Settings) -> "Evidence":
     """Collect the evidence from every node."""
     from kvcli.doctor.report import Evidence
     from kvcli.doctor.service_checks import services
-    from kvcli.help.connection_help import remedy_for
+    from kvcli.help.connection_help import cluster_at, local_remedies, remedy_for
     from kvcli.metrics.scraping import Scraper
     from kvstore.errors import KvError, LocalError
 
@@ -127,4 +129,10 @@ async def gather(options: Settings) -> "Evidence":
         for scrape in scrapes
         if isinstance(scrape.view, Exception)
     }
-    return Evidence(scrapes, bounds, level, time.time(), remedies, services=deployed)
+    evidence = Evidence(scrapes, bounds, level, time.time(), remedies, services=deployed)
+
+    local = cluster_at(options.endpoints)
+    if local is None:
+        return evidence
+    repair = await asyncio.to_thread(local_remedies, options.endpoints, has_responded=bool(answering))
+    return replace(evidence, local_directory=local.topology.directory, local_repair="; ".join(map(str, repair)))

@@ -9,6 +9,8 @@ from kvcli.doctor.report import Evidence, Finding, Outcome
 from kvcli.exit_codes import Exit
 from kvcli.help.cluster_diagnosis import NO_MEMBER, best
 from kvcli.help.sizes import even_size
+from kvcluster.advice import cluster_command
+from kvstore.errors import Unauthenticated
 from kvstore.model.member_health import NOT_WRITABLE, unhealthy_members
 from kvstore.model.membership import majority
 from kvstore.model.results import ClusterView, MemberView
@@ -57,10 +59,7 @@ _NOT_READY_REMEDIES: Final = {
     "after its start": ("wait; kv status --watch shows the progress", Exit.OK),
     "has not registered": ("wait a moment", Exit.OK),
 }
-_CHECK_MEMBER: Final = (
-    "check its CPU and its disk, and that it reaches the others at their peer addresses",
-    _FAULT,
-)
+_CHECK_MEMBER: Final = "check its CPU and its disk, and that it reaches the others at their peer addresses"
 _NO_RESPONSE: Final = Outcome(None, skipped="no endpoint answers")
 
 
@@ -86,6 +85,8 @@ def endpoints(evidence: Evidence) -> Outcome:
             todo = evidence.todos.get(
                 scrape.endpoint, "start the node there (kv serve), or name others with --endpoints"
             )
+            if todo and not isinstance(scrape.view, Unauthenticated):  # otherwise a node has responded
+                todo = evidence.local_repair or todo
             findings.append(Finding("endpoint_unreachable", detail, todo, code))
     return Outcome(
         f"{sum(scrape.endpoint in answered for scrape in requested)} of {len(requested)} endpoints answer", findings
@@ -130,7 +131,7 @@ def leader(evidence: Evidence) -> Outcome:
     if not leaders_by_term:
         detail = "no node that responds has a leader: writes are refused, except at level one"
         todo = "start nodes that are down; if all run, check that they reach each other at their peer addresses"
-        return Outcome("none", [Finding("no_leader", detail, todo, Exit.REFUSED)])
+        return Outcome("none", [Finding("no_leader", detail, evidence.local_repair or todo, Exit.REFUSED)])
 
     current_leaders = leaders_by_term[max(leaders_by_term)]
     best_view = best(views)
@@ -146,9 +147,8 @@ def leader(evidence: Evidence) -> Outcome:
     behind = sorted(view.node for view in views if view.node in should_follow and view.leader not in current_leaders)
     if behind:
         detail = f"{', '.join(behind)} does not follow the leader {', '.join(sorted(current_leaders))}"
-        findings.append(
-            Finding("leader_not_agreed", detail, "check that it reaches the others at their peer addresses")
-        )
+        todo = evidence.local_repair or "check that it reaches the others at their peer addresses"
+        findings.append(Finding("leader_not_agreed", detail, todo))
     return Outcome(f"{' and '.join(sorted(current_leaders))}, term {max(leaders_by_term)}", findings)
 
 
@@ -168,11 +168,11 @@ def quorum(evidence: Evidence) -> Outcome:
     ]
 
     fragile_code = _FAULT if evidence.production else Exit.OK
-    add_command = "kv member add" if evidence.directory is None else "kv cluster add"
+    add_command = _add_command(evidence)
     if alive < majority(voters):
         detail = f"{alive} of {voters} voters are reachable, {majority(voters)} are needed"
         todo = f"start the others again; if they are lost for good: {_MAJORITY_LOST_ADVICE}"
-        findings.append(Finding("no_quorum", detail, todo, Exit.REFUSED))
+        findings.append(Finding("no_quorum", detail, evidence.local_repair or todo, Exit.REFUSED))
     elif voters == 1:
         detail = "a cluster of one: while the node is down, nothing can be read or written"
         findings.append(
@@ -181,9 +181,17 @@ def quorum(evidence: Evidence) -> Outcome:
     elif margin <= 0:
         detail = "one more failure, and writes are refused"
         is_too_small = voters == majority(voters)
-        todo = f"add members: {add_command}" if is_too_small else "bring back the other members"
+        todo = (
+            f"add members: {add_command}" if is_too_small else evidence.local_repair or "bring back the other members"
+        )
         findings.append(Finding("no_margin", detail, todo, fragile_code))
     return Outcome(f"{alive} of {voters} voters reachable, {max(0, margin)} more may fail", findings)
+
+
+def _add_command(evidence: Evidence) -> str:
+    if evidence.local_directory is not None:
+        return cluster_command(evidence.local_directory, "add")
+    return "kv member add" if evidence.directory is None else "kv cluster add"
 
 
 def _not_ready(evidence: Evidence, view: ClusterView) -> list[Finding]:
@@ -196,7 +204,7 @@ def _not_ready(evidence: Evidence, view: ClusterView) -> list[Finding]:
     reasons = {member.name: member.not_ready for member in _members(views) if member.not_ready and member.name in names}
     findings = []
     for name, reason in sorted(reasons.items()):
-        todo, code = _remedy_for(reason) or _CHECK_MEMBER
+        todo, code = _remedy_for(reason) or (evidence.local_repair or _CHECK_MEMBER, _FAULT)
         findings.append(Finding("not_ready", f"{name} cannot serve: {reason}", todo, code))
     return findings
 
@@ -230,10 +238,21 @@ def _unreachable(evidence: Evidence, view: ClusterView, member: MemberView) -> F
         todo = _refusal_remedy(view, member.name, refusal)
     elif own_view is not None:
         detail += f", which runs, and answers at {member.http or 'its endpoint'}"
-        todo = f"check for a firewall between them, and the --listen-peer and the log of {member.name}"
+        todo = _link_remedy(evidence, member.name)
     else:
         todo = f"start it, with the directory that it had; if that is lost for good: {_replacement(view, member.name)}"
+
+    if not refusal or ANOTHER_DIRECTORY in refusal:  # no other refusal ends with the repair
+        todo = evidence.local_repair or todo
     return Finding("member_unreachable", detail, todo)
+
+
+def _link_remedy(evidence: Evidence, name: str) -> str:
+    """For a member that runs, and is not reached."""
+    if evidence.local_directory is None:
+        return f"check for a firewall between them, and the --listen-peer and the log of {name} (its standard error)"
+    status = cluster_command(evidence.local_directory, "status")
+    return f"see {status}, and the logs in {evidence.local_directory}/NODE/log"
 
 
 def _replacement(view: ClusterView, name: str) -> str:
@@ -276,7 +295,7 @@ def size(evidence: Evidence) -> Outcome:
         return _NO_RESPONSE
     voters = _count_voters(best(list(evidence.views.values()))).total
     advice = even_size(voters)
-    todo = "add or remove one: kv member"
+    todo = f"add or remove one: {'kv member' if evidence.local_directory is None else 'kv cluster add, or remove'}"
     return Outcome(f"{voters} voters", [] if advice is None else [Finding("even_size", advice, todo, Exit.OK)])
 
 

@@ -56,6 +56,10 @@ class Evidence:
     production: bool = False
     directory: Path | None = None
     """The directory of `kv cluster init` to compare the nodes with."""
+    local_directory: Path | None = None
+    """The directory of the local cluster (`kv cluster up`) that the endpoints belong to."""
+    local_repair: str = ""
+    """What brings back all members of that cluster. It replaces the remedies that guess why a member is missing."""
 
     @property
     def views(self) -> dict[str, ClusterView]:

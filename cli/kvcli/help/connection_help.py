@@ -5,7 +5,7 @@ changes nothing, and never replaces the error.
 """
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
@@ -51,7 +51,9 @@ def local_remedies(endpoints: Sequence[str], *, has_responded: bool = False, rec
     from kvcluster.roster import Roster
 
     try:
-        cluster = _cluster_at(endpoints)
+        if not has_responded and (wrong_ports := _wrong_port_advice(endpoints)):
+            return wrong_ports
+        cluster = cluster_at(endpoints)
         # If a node has responded although the cluster is stopped, another cluster has taken the port.
         if cluster is None or (has_responded and _is_stopped(cluster)):
             return []
@@ -74,7 +76,8 @@ def advice(endpoints: Sequence[str]) -> list[Advice]:
     """Advice for the case that none of `endpoints` responds. It only inspects files and processes."""
     try:
         return (
-            _local_cluster_advice(endpoints)
+            _wrong_port_advice(endpoints)
+            or _local_cluster_advice(endpoints)
             or _cluster_directory_advice(endpoints)
             or _other_endpoints_advice(endpoints)
         )
@@ -82,9 +85,29 @@ def advice(endpoints: Sequence[str]) -> list[Advice]:
         return _other_endpoints_advice(endpoints)
 
 
+def cluster_in_reach(endpoints: Sequence[str]) -> "Cluster | None":
+    """The local cluster at `endpoints`, or else the one that `kv cluster` means without --dir."""
+    return cluster_at(endpoints) or _cluster_in(folders.local_folder())
+
+
+def _wrong_port_advice(endpoints: Sequence[str]) -> list[Advice]:
+    """Advice if every endpoint is a port of a local node, but not the one for HTTP."""
+    lines = []
+    for url in map(urlsplit, endpoints):
+        if url.hostname not in _LOOPBACK or url.port is None:
+            return []
+        nodes = (node for cluster in _possible_owners(url.port) for node in cluster.topology.nodes)
+        node = next((node for node in nodes if url.port in node.ports), None)
+        if node is None or url.port == node.http_port:
+            return []
+        kind = {node.redis_port: "Redis", node.etcd_port: "etcd"}.get(url.port, "peer")
+        lines.append(Advice(f"{url.port} is the {kind} port of {node.name}; its endpoint is {node.http}"))
+    return lines
+
+
 def _local_cluster_advice(endpoints: Sequence[str]) -> list[Advice]:
     """Advice if the endpoints belong to a local cluster."""
-    cluster = _cluster_at(endpoints)
+    cluster = cluster_at(endpoints)
     if cluster is None:
         return []
 
@@ -139,7 +162,7 @@ def _addressed(cluster: "Cluster", endpoints: Sequence[str]) -> list[str]:
     return [node.name for node in cluster.topology.nodes if node.http_port in ports]
 
 
-def _cluster_at(endpoints: Sequence[str]) -> "Cluster | None":
+def cluster_at(endpoints: Sequence[str]) -> "Cluster | None":
     """The one local cluster that `endpoints` belong to. Some may be those of nodes that it no longer has."""
     if any(urlsplit(endpoint).hostname not in _LOOPBACK for endpoint in endpoints):
         return None
@@ -159,30 +182,31 @@ def _from_environment(endpoints: Sequence[str]) -> bool:
 
 def _cluster_of(endpoint: str) -> "Cluster | None":
     """The local cluster with a node at the port of `endpoint`."""
+    port = urlsplit(endpoint).port
+    if port is None:
+        return None
+    return next((cluster for cluster in _possible_owners(port) if _addressed(cluster, [endpoint])), None)
+
+
+def _possible_owners(port: int) -> Iterator["Cluster"]:
+    """The local cluster that has reserved `port`, and that of KV_CLUSTER_DIR."""
     from kvcluster.reservations import reserving_cluster_file
 
-    url = urlsplit(endpoint)
-    if url.port is None:
-        return None
-
     directories = []
-    if (file := reserving_cluster_file(url.port)) is not None:
+    if (file := reserving_cluster_file(port)) is not None:
         directories.append(file.parent)
     if configured_dir := os.environ.get(folders.DIRECTORY_VARIABLE):
         directories.append(Path(configured_dir))
 
     for directory in directories:
-        cluster = _cluster_in(directory)
-        if cluster is not None and any(node.http_port == url.port for node in cluster.topology.nodes):
-            return cluster
-    return None
+        if (cluster := _cluster_in(directory)) is not None:
+            yield cluster
 
 
 def _cluster_in(directory: Path) -> "Cluster | None":
     from kvcluster.supervisor import Cluster
-    from kvcluster.topology import BadClusterDirectory
 
     try:
         return Cluster.open(directory)
-    except BadClusterDirectory:
+    except _UNREADABLE:
         return None

@@ -289,3 +289,38 @@ def test_resume_skips_a_dead_node(start):
 
     assert "n1 is not running" in shell.stderr
     assert shell.cluster.condition("n2") == "running"
+
+
+@pytest.mark.parametrize(
+    ("fault", "remedy"),
+    long_except(
+        [("wipe", "add n3"), ("partition n3|n1,n2", "heal"), ("pause n3", "resume n3"), ("kill n3", "up n3")],
+        [("wipe", "add n3")],
+    ),
+)
+def test_doctor_gives_the_one_local_remedy(start, fault, remedy):
+    shell = start(3, proxy=remedy == "heal")
+    with shell.client() as client:
+        if client.cluster().leader == "n3":
+            client.transfer_leader("n1")
+    if fault == "wipe":
+        shell.run("down n3")
+        shutil.rmtree(shell.cluster.topology.data_dir("n3"))
+        shell.run("up n3", code=4)
+    else:
+        shell.run(fault)
+
+    doctor = ["doctor", "--endpoints", ",".join(shell.cluster.endpoints)]
+
+    def problems():
+        findings = json.loads(kv(*doctor, "-o", "json")[1])["findings"]
+        return {finding["code"]: finding["todo"] for finding in findings if finding["severity"] == "problem"}
+
+    wait_for(lambda: "member_unreachable" in problems())
+    (todo,) = set(problems().values())
+    assert todo.endswith(f"kv cluster {remedy} --dir {shlex.quote(str(shell.directory))}")
+    code, text = kv(*doctor)
+    assert (code, text.count(todo), "kv member" in text) == (1, 1, False)
+
+    shell.run(remedy)
+    assert shell.voters() == 3

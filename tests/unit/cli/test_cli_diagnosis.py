@@ -202,7 +202,7 @@ async def test_other_alarms_do_not_make_a_node_a_removed_one(lines) -> None:
 
 async def test_stopped_local_cluster_is_not_blamed_if_another_node_responds_at_its_port(lines, monkeypatch) -> None:
     stopped = SimpleNamespace(topology=SimpleNamespace(names=["n1"]), state=lambda _name: "dead")
-    monkeypatch.setattr("kvcli.help.connection_help._cluster_at", lambda _endpoints: stopped)
+    monkeypatch.setattr("kvcli.help.connection_help.cluster_at", lambda _endpoints: stopped)
 
     assert (await lines(errors.NoQuorum("x"), ALONE))[1:] == [down("n2, n3")]
 
