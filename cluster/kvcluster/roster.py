@@ -214,7 +214,8 @@ class Roster:
 
     def describe_majority(self) -> str:
         """A phrase for a cluster that lacks a majority."""
-        return f"no majority: {self.voters_needed} of {len(self.voters)} voters must run, not {len(self.voters_up)}"
+        must = "must run with their data" if self.lost else "must run"
+        return f"no majority: {self.voters_needed} of {len(self.voters)} voters {must}, not {len(self.voters_up)}"
 
     def advise_repair(self, error: E, *, ignore: Collection[str] = ()) -> E:
         """Add the advice that brings back all members but those to `ignore`, and return `error`."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvcli import output
 from kvcli.output import Mode
-from kvcluster.advice import cluster_command, connect_command
+from kvcluster.advice import advice_of, cluster_command, connect_command
 
 if TYPE_CHECKING:
     from kvcluster.roster import Roster
@@ -44,8 +44,10 @@ def print_differences(roster: "Roster", directory: Path) -> None:
         output.continued(f"to add it: {cluster_command(directory, 'add', name)}")
         if not roster.topology.links:
             output.continued(f"to delete it: {cluster_command(directory, 'remove', name)}")
-    for name in roster.lost:
-        output.message(f"{name} has lost its data; to let it join again: {cluster_command(directory, 'add', name)}")
+    if lost := roster.lost:
+        output.message(f"{', '.join(lost)} {'has lost its' if len(lost) == 1 else 'have lost their'} data")
+        for line in advice_of(roster.advise_start(Exception(), lost)):
+            output.continued(str(line))
     for name in roster.external:
         output.message(f"{name} is a member, but runs outside {directory}: 'kv cluster' does not start or stop it")
 

@@ -4,6 +4,7 @@ import socket
 
 import pytest
 
+from kvcli.display.local_cluster import print_differences
 from kvcluster.advice import advice_of
 from kvcluster.faults import cut_pairs, parse_groups
 from kvcluster.roster import Roster
@@ -201,3 +202,16 @@ def test_data_on_a_disk_that_is_not_mounted_is_not_lost(topology, tmp_path):
 
     topology.data_dir("n4").symlink_to(tmp_path / "mount point" / "data")
     assert led.lost == []
+
+
+def test_status_advises_no_addition_once_a_majority_has_lost_its_data(topology, capsys):
+    wiped = roster(topology, view("n1", "n1 n2 n3 n4"), not_ready={"n2": LOST, "n3": LOST})
+    assert wiped.describe_majority() == "no majority: 3 of 4 voters must run with their data, not 2"
+
+    print_differences(wiped, topology.directory)
+    printed = capsys.readouterr().err
+    assert "n2, n3 have lost their data\n    no majority has its data" in printed
+    assert "kv cluster add" not in printed
+
+    print_differences(roster(topology, view("n1", "n1 n2 n3 n4"), not_ready={"n2": LOST}), topology.directory)
+    assert "kv cluster add n2" in capsys.readouterr().err
