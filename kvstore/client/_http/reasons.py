@@ -4,17 +4,16 @@ import os
 import socket
 import ssl
 
-from kvstore.tls.reasons import EXPIRED, NOT_TLS, NOT_YET_VALID, REJECTED, describe_error, reason_of
+from kvstore.tls.reasons import EXPIRED, NOT_TLS, NOT_YET_VALID, REJECTED, WRONG_NAME, describe_error, reason_of
 
 
 def distrust_reason(error: ssl.SSLError) -> str:
     """For a server certificate that was not accepted."""
     if reason_of(error) in (EXPIRED, NOT_YET_VALID):
         return f"{tls_reason(error)}; check its dates, and the clock of this machine"
-    return (
-        f"{tls_reason(error)}; name its CA with --cacert, KV_CACERT (for kv and Client.from_env()) or "
-        "Tls(cacert=...), or a host that it is for"
-    )
+    if reason_of(error) == WRONG_NAME:
+        return f"{tls_reason(error)}; connect by a name or address that it lists"
+    return f"{tls_reason(error)}; name its CA with --cacert or KV_CACERT, or in Python with Tls(cacert=...)"
 
 
 def tls_reason(error: ssl.SSLError) -> str:

@@ -204,7 +204,12 @@ async def test_the_next_address_of_a_host_is_tried(monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.parametrize(
     ("code", "message", "advice"),
-    [(9, "not yet valid", "check its dates"), (10, "expired", "check its dates"), (2, "no issuer", "name its CA")],
+    [
+        (9, "not yet valid", "check its dates"),
+        (10, "expired", "check its dates"),
+        (2, "no issuer", "name its CA"),
+        (62, "mismatch", "a name or address that it lists"),
+    ],
 )
 def test_advice_fits_the_reason_why_a_certificate_is_not_trusted(code, message, advice) -> None:
     error = ssl.SSLCertVerificationError()
