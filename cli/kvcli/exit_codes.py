@@ -4,6 +4,7 @@ A message says what happened, whether it took effect, and what to do. The codes 
 conventional 2 (usage), 130 (interrupt) and 141 (broken pipe).
 """
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import IntEnum
@@ -59,6 +60,8 @@ MEANINGS: Final[dict[Exit, str]] = {
 }
 
 _UNKNOWN = "The write may have taken effect, or may still"
+# How some of the nodes' messages say the same.
+_UNKNOWN_IN_DETAIL: Final = re.compile(r"; (?:it|the write) may (?:still take|have taken) effect")
 _NOT_APPLIED = "Nothing was applied."
 _LOGIN = "Log in with --user NAME and KV_PASSWORD or the prompt, or with a token in KV_TOKEN."
 _WRITE: Final = "kv_write"
@@ -136,7 +139,8 @@ def _explain(error: KvError | LocalError) -> str:
         return f"the connection was lost after the write had been sent ({error}). {_unknown(error)}"
     if isinstance(error, LocalError):
         return str(error)
-    return f"{_sentence(error.detail)} {_outcome(error)}".rstrip()
+    detail = _UNKNOWN_IN_DETAIL.sub("", error.detail) if error.outcome == "unknown" else error.detail
+    return f"{_sentence(detail)} {_outcome(error)}".rstrip()
 
 
 def _explain_login(error: Unauthenticated) -> str:

@@ -27,9 +27,10 @@ from kvcli.display.progress import Progress, human_bytes
 from kvcli.exit_codes import Exit
 from kvcli.transfer.data_files import Tree
 from kvcli.transfer.importer import Importer
+from kvcluster.advice import advice_of, advise, cluster_command
 from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import Cluster
-from kvcluster.topology import FILE_NAME
+from kvcluster.topology import FILE_NAME, BadClusterDirectory, Topology
 from kvjepsen.odds.cells import formulas, weighted_estimate
 from kvjepsen.odds.clusters import RealCluster, election_settings
 from kvjepsen.odds.in_flight import InFlightWrites, describe
@@ -283,6 +284,15 @@ def _next_steps(cluster: Cluster) -> str:
 Stop them, and delete their data: kv cluster down --purge --dir {directory}"""
 
 
+def _check_nodes(directory: Path) -> None:
+    """Raise BadClusterDirectory if `kv cluster add` or `remove` has left other nodes than the trials need."""
+    names, needed = Topology.load(directory).names, list(node_names(NODES))
+    if names != needed:
+        problem = f"{directory} has the nodes {', '.join(names)}, but the quick start needs {', '.join(needed)}"
+        purge = cluster_command(directory, "down", "--purge")
+        raise advise(BadClusterDirectory(problem), "choose another --dir, or delete that cluster and its data", purge)
+
+
 def _path_from_here(path: Path) -> str:
     return shlex.quote(str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path))
 
@@ -304,10 +314,13 @@ def main(directory: Path) -> None:
     started_at = time.monotonic()
     try:
         if (directory / FILE_NAME).exists():
+            _check_nodes(directory)
             output.message(f"reusing the cluster in {directory}; its other keys are kept")
         cluster = bring_up(directory, NODES, env=election_settings())  # the trials wait for these timeouts
     except LocalError as error:
         output.message(str(error))
+        for line in advice_of(error):
+            output.continued(str(line))
         sys.exit(error.exit_code)
     except OSError as error:
         output.message(f"cannot start a cluster in {directory}: {error.strerror or error}; choose another with --dir")

@@ -87,7 +87,9 @@ def add_node(cluster: Cluster, candidates: Iterable[str]) -> str:
     with lock_directory(directory):
         topology = Topology.load(directory)
         name = next((candidate for candidate in candidates if candidate not in topology.names), None)
-        if name is None or name in _RESERVED_NAMES:
+        if name in _RESERVED_NAMES:
+            raise BadClusterDirectory(f"the name {name!r} is reserved; choose another")
+        if name is None:
             raise BadClusterDirectory(f"that name is taken in {directory}; choose another")
         if topology.has_data(name) or topology.home(name).is_file():
             raise BadClusterDirectory(f"{directory} holds {name}, which is not one of its nodes; move it away first")
@@ -206,10 +208,13 @@ def _check_has_features(
     if nodes is not None and nodes != size:
         error = BadClusterDirectory(f"{directory} holds a cluster of size {size}, not {nodes}")
         if topology.links:
-            raise error
-        if nodes > size:
-            raise advise(error, "to grow it", *[cluster_command(directory, "add")] * (nodes - size))
-        raise advise(error, f"to shrink it: {cluster_command(directory, 'remove', topology.names[-1])}")
+            advise(error, "it has link proxies (--proxy), so its nodes are fixed")
+        elif nodes > size:
+            advise(error, "to grow it", *[cluster_command(directory, "add")] * (nodes - size))
+        else:
+            removals = (cluster_command(directory, "remove", name) for name in topology.names[nodes:])
+            advise(error, f"to shrink it: {'; then: '.join(removals)}")
+        raise advise(error, "for a second cluster, choose another --dir")
     if proxy and size > 1 and not topology.links:
         raise BadClusterDirectory(f"{directory} holds a cluster without link proxies; they cannot be added later")
 

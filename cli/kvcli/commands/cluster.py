@@ -28,6 +28,7 @@ from kvcli.output import Mode
 from kvcluster import folders
 from kvcluster.advice import advise, cluster_command
 from kvstore import limits
+from kvstore.errors import LocalError
 
 if TYPE_CHECKING:
     from kvcluster.supervisor import Cluster
@@ -59,6 +60,26 @@ class _ClusterGroup(Group):
         for_both = [str(command.name) for command in cluster_members.COMMANDS]
         local = [name for name in self.list_commands(ctx) if name not in for_hosts + for_both]
         return {"On this machine": local, "On either": for_both, "On separate hosts": for_hosts}
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        if args[0] in ("log", "logs") and not ctx.resilient_parsing:
+            logs = folders.local_folder() / "NODE" / "log"
+            raise click.UsageError(f"No such command {args[0]!r}. Each node has a log file: {logs}", ctx)
+        return super().resolve_command(ctx, args)
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Adds a hint to an error if the directory of a cluster was given in place of NODE."""
+        words = list(ctx.args)
+        try:
+            return super().invoke(ctx)
+        except LocalError as error:
+            if not any(word.startswith("--dir") for word in words):
+                for word in words:
+                    if folders.kind_of(Path(word)) == "local":
+                        advise(error, f"to name the cluster in {word}, write --dir {shlex.quote(word)}")
+            raise
 
 
 @group(cls=_ClusterGroup, short_help="Run a cluster here, or set one up on hosts.")
@@ -142,7 +163,9 @@ def env(directory: Path | None) -> None:
 
     They are KV_CLUSTER_DIR and KV_ENDPOINTS; with TLS, also KV_CACERT, KV_CERT and KV_KEY; with --redis or --etcd, also
     KV_REDIS_ENDPOINTS, KV_ETCD_ENDPOINTS and those of etcdctl. They are JSON only with -o json, not with KV_OUTPUT.
+    Those that remain from another local cluster are set to the empty string.
     """
+    from kvcli.connection.leftovers import leftover_variables
     from kvcluster.roster import Roster
 
     local_cluster = open_cluster(find_directory(directory))
@@ -162,6 +185,8 @@ def env(directory: Path | None) -> None:
     if output_flag() is Mode.JSON:
         output.write_json(variables)
         return
+    # Not `unset`: scripts parse each line as an export.
+    variables |= {name: "" for name in leftover_variables() if name not in variables}
     for name, value in variables.items():
         output.write_line(f"export {name}={shlex.quote(value)}")
 

@@ -4,6 +4,7 @@ import click
 
 from kvcli import output
 from kvcli.commands.deploy import report, with_deployments
+from kvcli.help.node_pointers import pointing_to_nodes
 from kvcli.help.pages import command
 from kvcli.options import global_options, settings
 from kvcli.output import visible
@@ -18,7 +19,9 @@ def restart(name: str, detach: bool) -> int:
     """Replace every instance of SERVICE, and of the other services of its application, one by one as in a deployment.
     Code and settings stay, and the release command does not run.
     """
-    return report(name, with_deployments(lambda deployments: deployments.restart(name)), detach)
+    with pointing_to_nodes([name], "restart"):
+        rollout = with_deployments(lambda deployments: deployments.restart(name))
+    return report(name, rollout, detach)
 
 
 @command(short_help="Stop the instances of a service.")
@@ -28,7 +31,8 @@ def stop(name: str) -> None:
     """Drain and stop every instance of SERVICE. It stays stopped, also across deployments, until kv start or kv
     scale.
     """
-    with_deployments(lambda deployments: deployments.stop(name))
+    with pointing_to_nodes([name], "down"):
+        with_deployments(lambda deployments: deployments.stop(name))
     text = f"{name}: its instances are stopping; 'kv start {name}' starts it again"
     output.write_result({"service": name, "replicas": 0}, visible(text), settings().output)
 
@@ -38,6 +42,7 @@ def stop(name: str) -> None:
 @global_options
 def start(name: str) -> None:
     """Run as many instances of SERVICE as before kv stop."""
-    replicas = with_deployments(lambda deployments: deployments.start(name))
+    with pointing_to_nodes([name], "up"):
+        replicas = with_deployments(lambda deployments: deployments.start(name))
     text = f"{name}: {plural(replicas, 'instance is', 'instances are')} wanted"
     output.write_result({"service": name, "replicas": replicas}, visible(text), settings().output)

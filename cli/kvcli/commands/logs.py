@@ -10,6 +10,7 @@ from kvcli import output
 from kvcli.exit_codes import Exit
 from kvcli.fleet.agent_calls import run_with_agent
 from kvcli.fleet.log_lines import directories, service_of, write
+from kvcli.help.node_pointers import node_pointer, pointing_to_nodes
 from kvcli.help.pages import command
 from kvcli.options import global_options, run_with_client
 
@@ -32,12 +33,14 @@ def logs(names: tuple[str, ...], follow: bool, lines: int, timestamps: bool, che
         from kvcli.fleet import log_following
 
         try:
-            return asyncio.run(log_following.follow(names, lines, timestamps=timestamps, checks=checks))
+            with pointing_to_nodes(names):
+                return asyncio.run(log_following.follow(names, lines, timestamps=timestamps, checks=checks))
         except KeyboardInterrupt:  # the usual way to leave it
             return Exit.INTERRUPTED
     if timestamps:
         raise click.UsageError("-t needs -f: only new lines get a time")
-    return _print_last_lines(names, lines)
+    with pointing_to_nodes(names):
+        return _print_last_lines(names, lines)
 
 
 def _print_last_lines(names: tuple[str, ...], lines: int) -> int:
@@ -61,7 +64,8 @@ def _print_last_lines(names: tuple[str, ...], lines: int) -> int:
     services = {task["service"] for task in tasks} | {service_of(task_id) for task_id in logs_by_id}
     for name in names:
         if name not in services and name not in logs_by_id:
-            output.message(f"no logs of {name!r} were found" + (f", and {agent_error}" if agent_error else ""))
+            problem = f"no logs of {name!r} were found" + (f", and {agent_error}" if agent_error else "")
+            output.message(node_pointer(name) or problem)
     return Exit.OK if logs_by_id else Exit.ABSENT
 
 

@@ -54,7 +54,8 @@ def add(name: str, peer: str) -> None:
     view = run_with_client(lambda client: client.add_member(name, peer))
     _print_json({"name": name, "peer": peer})
     output.message(f"added {name}; start it with: kv serve --name {name} {_peer_flags(peer)} --join URL ...")
-    _warn_if_even_size(len(view.members))
+    if (advice := even_size(len(view.members))) is not None:
+        output.message(f"once {name} has caught up and votes, {advice}")
 
 
 def _peer_flags(peer: str) -> str:
@@ -103,18 +104,14 @@ def remove(name: str, force: bool) -> None:
         output.message(f"removed {name}; {lost_writes} acknowledged writes at level one are lost")
     else:
         output.message(f"removed {name}")
-    _warn_if_even_size(members_left)
+    if (advice := even_size(members_left)) is not None:
+        output.message(advice)
 
 
 def _print_json(document: dict[str, Any]) -> None:
     """Print the result in JSON mode. The message goes to standard error in every mode."""
     if output_mode() is Mode.JSON:
         output.write_json(document)
-
-
-def _warn_if_even_size(members: int) -> None:
-    if (advice := even_size(members)) is not None:
-        output.message(advice)
 
 
 @member.command("transfer", short_help="Transfer leadership.")

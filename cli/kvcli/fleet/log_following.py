@@ -10,6 +10,7 @@ from typing import Final
 from kvcli import output
 from kvcli.exit_codes import Exit
 from kvcli.fleet.log_lines import directories, service_of, write
+from kvcli.help.node_pointers import node_pointer
 from kvcli.options import settings
 from kvfleet.client import AgentClient, NoAgent
 from kvfleet.deploy.deployments import Deployments
@@ -68,7 +69,8 @@ async def follow(names: Collection[str], lines: int, *, timestamps: bool, checks
             async with Tasks("logs") as tasks:
                 await asyncio.gather(*(tasks.start(source, awaited=True) for source in sources))
         except NotFound as error:
-            output.message(f"{error}, and {agent_error}" if agent_error else str(error))
+            pointers = "; ".join(filter(None, map(node_pointer, names)))
+            output.message(pointers or (f"{error}, and {agent_error}" if agent_error else str(error)))
     return Exit.ABSENT
 
 

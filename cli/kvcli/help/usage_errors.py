@@ -126,6 +126,14 @@ OPTIONS_ELSEWHERE: Final[dict[str, tuple[str, ...]]] = {
     "--dir": ("--data-dir",),
 }
 
+# For options that are meant to choose the cluster or the node, in a command that is a client.
+_CONNECTION_HINTS: Final = {
+    "--dir": 'To connect to a local cluster: eval "$(kv cluster env --dir DIR)"',
+    "--node": "To use one node, give its URL with --endpoints; 'kv status' lists them.",
+}
+_NOT_CLIENTS: Final = frozenset({"cert", "chaos", "cluster", "serve"})
+_LEASE_OF_KEY: Final = "For the ID of a key's lease: kv get KEY -o json"
+
 
 def similar_words(word: str, words: Iterable[str]) -> list[str]:
     """The `words` that `word` may be a misspelling of, the most similar first."""
@@ -158,7 +166,7 @@ def suggest_command(name: str, known: Collection[str]) -> str:
         is_command_here = equivalent.split()[0] in known
         is_option_here = is_top_level and equivalent.startswith("--")  # kv --version
         if is_command_here or is_option_here:
-            return f" Did you mean '{equivalent}'?"
+            return f" Did you mean '{equivalent}'?" + (f" {_LEASE_OF_KEY}" if equivalent == "lease show" else "")
     return did_you_mean(name, known)
 
 
@@ -247,6 +255,8 @@ def extra_arguments_message(ctx: click.Context, words: Sequence[str]) -> str:
         return f"{message} Type the password at the prompt, or use --new-password-file FILE"
     if takes_value(ctx):
         return f"{message} Quote a value that contains spaces."
+    if "--dir" in _options(ctx) and any(map(os.path.isdir, words)):
+        return f"{message} Name a directory with --dir."
     return message
 
 
@@ -257,6 +267,11 @@ def _unknown_option_message(name: str, ctx: click.Context, *, suggest: bool = Tr
     """
     suggestion = suggest_option(name, _options(ctx), _levels(ctx)) if suggest else ""
     known_elsewhere = bool(suggestion) and name in OPTIONS_ELSEWHERE
+    subcommands = ctx.command_path.split()[1:]
+    if name in _CONNECTION_HINTS and not known_elsewhere and _NOT_CLIENTS.isdisjoint(subcommands):
+        if (subcommands, name) == (["status"], "--dir"):
+            return f"No such option {name!r}. Did you mean 'kv cluster status --dir'?"
+        return f"No such option {name!r}. {_CONNECTION_HINTS[name]}"
 
     # The word may be a secret value: private keys begin with dashes, and so may passwords.
     may_be_secret = not suggest or takes_value(ctx) or "--new-password-file" in _options(ctx)
@@ -266,6 +281,8 @@ def _unknown_option_message(name: str, ctx: click.Context, *, suggest: bool = Tr
 
     path = ctx.command_path
     arguments = " ".join(_arguments(ctx))
+    if isinstance(ctx.command, click.Group) and looks_like_option and not suggestion:
+        return f"{message} The options of a command go after its name: {path} COMMAND {name} ..."
     if trailing := _trailing(ctx):
         if suggestion:
             return message
@@ -325,6 +342,9 @@ def _alternative_hint(error: click.BadParameter, arguments: Sequence[str]) -> st
             return f"All keys: {path} --prefix ''"
         piped = error.param.name == "value" and _accepts_stdin(error.ctx)
         return f"To read it from standard input: {path} KEY - < FILE" if piped else ""
+
+    if error.param.name == "lease_id":
+        return f". {_LEASE_OF_KEY}"
 
     kind = error.param.type
     names_directory = any(map(os.path.isdir, arguments))
