@@ -5,6 +5,7 @@ import json
 import re
 from collections.abc import Collection
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 
 from kvcluster.topology import HOST, NodeSpec
@@ -16,17 +17,19 @@ PROBE_TIMEOUT_S: Final = 1.0
 NO_RESPONSE: Final = "does not respond"
 
 
-def readiness_error(node: NodeSpec, addresses: Collection[str]) -> str | None:
+def readiness_error(node: NodeSpec, addresses: Collection[str], data_dir: Path | None = None) -> str | None:
     """Why the node is not ready; None if its /readyz returns 200.
 
     A node of another cluster may have taken the port. Such a node is recognized because its peer address is not among
-    `addresses`.
+    `addresses`, and it is not the node of `data_dir`.
     """
     status, body = _get(node, "/readyz")
     if status == 200:
         view = cluster_view(node)
-        member = own_member_entry(view) if view is not None and "members" in view else None
-        if member is not None and member["peer"] not in addresses:
+        if view is None or "members" not in view or (member := own_member_entry(view)) is None:
+            return None
+        # Behind link proxies, the members keep a node's first address after its port was replaced.
+        if member["peer"] not in addresses and not (data_dir and _is_node_of(data_dir, view)):
             return f"does not own {node.http}: that port belongs to the node at {member['peer']}"
         return None
 
@@ -36,6 +39,15 @@ def readiness_error(node: NodeSpec, addresses: Collection[str]) -> str | None:
         return str(json.loads(body)["detail"])
     except (ValueError, KeyError, TypeError):
         return f"responds with {status}: {body[:200].decode(errors='replace').strip()}"
+
+
+def _is_node_of(data_dir: Path, view: dict[str, Any]) -> bool:
+    """Whether `view` comes from the member, and the cluster, that `data_dir` belongs to."""
+    try:
+        stored = json.loads((data_dir / "identity.json").read_bytes())
+        return (stored["cluster_id"], stored["name"]) == (view["cluster_id"], view["node"])
+    except (OSError, ValueError, KeyError):
+        return False
 
 
 def cluster_view(node: NodeSpec) -> dict[str, Any] | None:

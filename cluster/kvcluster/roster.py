@@ -46,7 +46,7 @@ class Roster:
         running = [name for name in topology.names if conditions[name] == "running"]
 
         def readiness(name: str) -> str | None:
-            return probe.readiness_error(topology.node(name), topology.addresses(name))
+            return probe.readiness_error(topology.node(name), topology.addresses(name), topology.data_dir(name))
 
         with ThreadPoolExecutor(len(topology.nodes)) as pool:
             reasons = pool.map(readiness, running)

@@ -306,7 +306,8 @@ class Cluster:
         while True:
             self.check_alive(names)
             for name in list(waiting):
-                reason = probe.readiness_error(self.topology.node(name), self.topology.addresses(name))
+                topology = self.topology
+                reason = probe.readiness_error(topology.node(name), topology.addresses(name), topology.data_dir(name))
                 if reason is None:
                     waiting.remove(name)
                     self._progress(f"{name} is ready at {self.topology.node(name).http}")

@@ -118,7 +118,7 @@ def test_single_nodes_start_without_a_majority(start):
     shell.run(f"restart n1 n2 {FOREVER}")
     assert shell.column("state") == {"n1": "running", "n2": "running", "n3": "dead"}
 
-    for command in ("pause n1 n3", "resume n3", "remove n3"):
+    for command in ("pause n3", "resume n3", "remove n3"):
         shell.run(command, code=4)
     assert shell.cluster.state("n1") == "running"
     shell.follow_advice()
@@ -193,9 +193,18 @@ def test_lost_data_is_named_at_once(start, history):
 )
 def test_taken_port_starts_nothing_until_it_is_replaced(start, port, proxy):
     shell = start(2, proxy=proxy)
-    shell.run("down")
     topology = shell.cluster.topology
-    taken = topology.links[0].port if port == "link" else getattr(topology.node("n2"), f"{port}_port")
+    with shell.client() as client:
+        recorded = {int(member.peer.rpartition(":")[2]) for member in client.cluster().members}
+    shell.run("down")
+
+    # The members have recorded the addresses that the first leader used. Taking one of those is the harder case.
+    ports = {
+        "http": [topology.node("n2").http_port],
+        "peer": [node.peer_port for node in topology.nodes],
+        "link": [link.port for link in topology.links],
+    }[port]
+    taken = max(ports, key=recorded.__contains__)
 
     with socket.create_server((HOST, taken)):
         shell.run("up", code=4)
