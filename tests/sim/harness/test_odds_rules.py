@@ -7,8 +7,8 @@ from functools import partial
 
 import pytest
 
-from kvjepsen.odds import trials
-from kvjepsen.odds.kinds import DELETE, KINDS, PUT, READ
+from kvjepsen.odds import simulated, trials
+from kvjepsen.odds.kinds import BACKUP, DELETE, KINDS, PUT, READ
 from kvjepsen.odds.plan import Trial
 from kvjepsen.odds.probes import Probes
 from kvjepsen.odds.simulated import SimulatedCluster, _ServingCluster, simulate
@@ -145,6 +145,12 @@ def test_a_real_node_has_ten_seconds_to_serve(stall_s, is_refuted, monkeypatch):
     observation = observe(ALL_ALIVE)
 
     assert (bool(observation.wrong), observation.mismatch("one")) == (is_refuted, is_refuted)
+
+
+def test_a_backup_at_one_may_wait_for_a_slow_disk(monkeypatch):
+    monkeypatch.setattr(simulated, "_SYNCS_S", (0.1,))
+
+    assert observe(FOLLOWER_ALONE, rows=[BACKUP]).wrong == []
 
 
 def test_a_cluster_that_stays_down_is_reported_with_the_first_finding(monkeypatch):

@@ -3,7 +3,7 @@
 import inspect
 import json
 import re
-from unittest.mock import call
+from unittest.mock import AsyncMock, call
 
 import msgspec
 import pytest
@@ -101,6 +101,21 @@ def test_other_refusals_do_not_blame_the_default(store):
 def test_invalid_default_is_refused_by_the_constructor(level):
     with pytest.raises(ValueError, match="'level' must be one, quorum or all"):
         AsyncClient("http://unused", level=level)
+
+
+@pytest.mark.parametrize("default", ["quorum", *DEFAULTS])
+@pytest.mark.parametrize(
+    ("row", "inner"),
+    [(call.put_json("a", 2), "put"), (call.get_text("a"), "get_value"), (call.get_json("a"), "get_value")],
+    ids=["put_json", "get_text", "get_json"],
+)
+def test_method_that_a_subclass_may_override_gets_a_level_instead_of_none(store, row, inner, default, monkeypatch):
+    override = AsyncMock(return_value=None)
+    monkeypatch.setattr(AsyncClient, inner, override)
+
+    store.run(row, level=default)
+
+    assert override.await_args.kwargs["level"] == default
 
 
 class Row(msgspec.Struct):

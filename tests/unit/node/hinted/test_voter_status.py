@@ -5,6 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.model.membership import Configuration, Member
+from kvstore.model.primitives import Level
 from kvstore.node.hinted.voter_status import VoterStatus
 
 FOUNDER = Member("n1", peer="", http="", voter=True, identity="")
@@ -55,3 +56,31 @@ def test_node_serves_once_the_entry_that_made_it_a_voter_is_committed(entries, i
 
         assert status.serves_from == serves_from
         assert status.serves_level_one == (commit_index >= serves_from)
+
+
+def test_promotion_that_a_new_leader_undoes_is_no_longer_awaited():
+    status = status_after(VOTER, OTHER, LEARNER, VOTER, is_founder=True)
+    assert not status.serves_level_one
+
+    status._context.engine.configuration = Configuration(1, (VOTER,))
+    status.members_changed()
+
+    assert (status.serves_from, status.serves_level_one) == (1, True)
+
+
+def test_search_for_the_promotion_ends_at_a_snapshot_that_is_not_applied_yet():
+    status = status_after(VOTER, is_founder=False)
+    engine = status._context.engine
+    engine.configuration = of_snapshot = Configuration(5, (VOTER,))
+    engine.configuration_at = Mock(side_effect=[of_snapshot])  # a second call would raise
+
+    status.members_changed()
+
+    assert status.serves_level_one
+
+
+@pytest.mark.parametrize(("read", "outcome"), [(True, None), (False, "not_applied")])
+def test_refusal_names_the_level_and_the_outcome(read, outcome):
+    refusal = status_after(LEARNER, is_founder=False).not_a_voter(read=read)
+
+    assert (refusal.level, refusal.outcome) == (Level.ONE, outcome)
