@@ -11,7 +11,7 @@ import pytest
 from kvstore import limits
 from kvstore.client import AsyncClient, AsyncElection, AsyncLease, AsyncLock
 from kvstore.testing import sockets
-from tests.support.client import activities
+from tests.support.client import activities, fronts
 from tests.support.client.simulation import COMBINATIONS, Combination, quarter, simulate
 
 
@@ -46,6 +46,23 @@ def test_failover_takes_about_a_second(combination, names):
     trials = simulate(Combination(*combination.split()), names.split())
     assert problems(trials) == {}
     assert max(trial.slowest_call_s for trial in trials.values()) < 1.5
+
+
+@pytest.mark.parametrize(("in_a_row", "fails"), [(fronts.SAME_NODE_MAX, False), (100, True)])
+def test_call_fails_only_if_a_load_balancer_keeps_choosing_the_failed_node(in_a_row, fails, monkeypatch):
+    def prefer_the_failed_node(service, nodes):
+        return next(node for node in nodes if not service.dropped(node))
+
+    monkeypatch.setattr(fronts, "SAME_NODE_MAX", in_a_row)
+    monkeypatch.setattr(fronts.Service, "draw", prefer_the_failed_node)
+    combination = Combination("anonymous", "full-disk", "own-leader", "mid-call", "slow-service")
+
+    problem = simulate(combination, ["consume"])["consume"].problem
+
+    if fails:
+        assert "the write was not sent" in problem
+    else:
+        assert problem is None
 
 
 def test_every_public_method_has_an_activity_that_works_with_a_frozen_node(monkeypatch):

@@ -3,6 +3,7 @@
 import asyncio
 import random
 import socket
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -12,10 +13,12 @@ from unittest import mock
 from aiohappyeyeballs._staggered import staggered_race
 
 from kvstore.testing import SimLoop
+from tests.support.client.traffic import DIALING
 from tests.support.servers.simulated_http import PORT, HttpHosts
 
 SERVICE: Final = "service"
 NAME: Final = "name"
+SAME_NODE_MAX: Final = 4
 
 
 class _Socket(NamedTuple):
@@ -29,19 +32,32 @@ class _Socket(NamedTuple):
 
 
 class Service:
-    """Passes connections to the first of `nodes` until `spread`, and then at random to those that are not `dropped`."""
+    """Passes connections to the first of `nodes` until `spread`, and then at random to those that are not `dropped`.
+
+    No client can succeed if all its attempts get the failed node, as the manual says. Among a thousand runs of dozens
+    of clients, chance would do that to some. So a client gets the same node at most SAME_NODE_MAX times in a row.
+    """
 
     def __init__(self, nodes: Sequence[str], rng: random.Random) -> None:
         self.nodes = nodes
         self.spread = False
         self.dropped: Callable[[str], bool] = lambda _node: False
         self._rng = rng
+        self._chosen: defaultdict[str, list[str]] = defaultdict(list)  # by client
 
     def choose(self) -> str:
         """The node of a new connection."""
         if not self.spread:
             return self.nodes[0]
-        return self._rng.choice([node for node in self.nodes if not self.dropped(node)])
+
+        chosen = self._chosen[DIALING.get()]
+        latest = chosen[-SAME_NODE_MAX:]
+        chosen.append(self.draw([node for node in self.nodes if latest.count(node) < SAME_NODE_MAX]))
+        return chosen[-1]
+
+    def draw(self, nodes: Sequence[str]) -> str:
+        """One of `nodes` that is not dropped."""
+        return self._rng.choice([node for node in nodes if not self.dropped(node)])
 
 
 @contextmanager

@@ -15,7 +15,7 @@ from kvstore.client._http.pool import HttpTransport
 from kvstore.client._retry.failover import Failover
 from kvstore.testing import SimLoop
 
-_DIALING: Final = ContextVar("the activity whose client dials", default="")
+DIALING: Final = ContextVar("the activity whose client dials", default="")
 
 _FIRST_LOOKUP_S: Final = 0.6  # no address is known yet, so a client can only wait
 _LOOKUP_S: Final = 6.0
@@ -68,16 +68,16 @@ class Traffic:
             await exchange(connection, request, *arguments, **options)
 
         def named_dial(dialer, context, buffer, within_s, **options):
-            _DIALING.set(self._name_of(buffer))
+            DIALING.set(self._name_of(buffer))
             return dial(dialer, context, buffer, within_s, **options)
 
         def named_refresh(transport, now, refresh=HttpTransport._keep_addresses_fresh):
-            _DIALING.set(self._name_of(transport._buffer))
+            DIALING.set(self._name_of(transport._buffer))
             refresh(transport, now)
 
         async def slow_getaddrinfo(host, port, **wanted):
-            lookup = _DIALING.get(), host
-            if self.slow_lookups and _DIALING.get():
+            lookup = DIALING.get(), host
+            if self.slow_lookups and DIALING.get():
                 await asyncio.sleep(_LOOKUP_S if lookup in self._resolved else _FIRST_LOOKUP_S)
             self._resolved.add(lookup)
             return await getaddrinfo(host, port, **wanted)
