@@ -25,7 +25,7 @@ COMMANDS = {
     ),
     "large_store": ("--megabytes 5 --disk-rate 0", r"missed 60% \| etcd(?s:.*)scheduled backup.* \| \d"),
     "latency": ("--rounds 1 --seconds 0.2", r"round trips 20 ms(?s:.*)gets per second, 64 clients \| [1-9]"),
-    "levels": ("--rounds 1 --requests 3", r"get at `all` \| 1 \| 0 \| \d"),
+    "levels": ("--rounds 1 --requests 3 --seconds 0.2", r"get at `all` \| 1 \| 0 \| \d(?s:.*)20 ms apart.* \| [1-9]"),
     "limping": ("--rounds 1 --seconds 1 --faults sync-300 delay loss-20", r"of 100 ms \| \d+ \| \d+ \| [\d,]{3}"),
     "pipelines": ("--rounds 1 --commands 2560", r"`XADD` \| [1-9]"),
     "production": (
