@@ -13,7 +13,7 @@ from kvcluster import lifecycle, startup
 from kvcluster.advice import advise, cluster_command
 from kvcluster.roster import Roster
 from kvcluster.supervisor import Cluster, NotReady
-from kvcluster.topology import BadClusterDirectory, UnknownNode
+from kvcluster.topology import BadClusterDirectory, Topology, UnknownNode
 from kvstore.client import Client
 from kvstore.errors import KvError, MembershipRefused
 
@@ -31,8 +31,8 @@ def add(cluster: Cluster, connect: Connect, name: str | None, timeout_s: float) 
     """
     topology = cluster.topology
     is_new = name not in topology.names
-    if is_new and topology.links:
-        raise BadClusterDirectory(f"{topology.directory} has link proxies (--proxy), so its nodes are fixed")
+    if is_new:
+        _refuse_link_proxies(topology)
     roster = _require_majority(cluster, name)
 
     with connect(_endpoints(roster, without=name)) as client:
@@ -64,8 +64,7 @@ def remove(cluster: Cluster, connect: Connect, name: str, *, force: bool = False
     `force`, the cluster refuses to lose any.
     """
     topology = cluster.topology
-    if topology.links:
-        raise BadClusterDirectory(f"{topology.directory} has link proxies (--proxy), so its nodes are fixed")
+    _refuse_link_proxies(topology)
     if topology.names == [name]:
         purge = cluster_command(topology.directory, "down", "--purge")
         raise advise(MembershipRefused(f"{name} is the only node"), f"to delete the whole cluster: {purge}")
@@ -88,6 +87,11 @@ def remove(cluster: Cluster, connect: Connect, name: str, *, force: bool = False
     if name in topology.names:
         lifecycle.delete_node(cluster, name)
     return lost_writes
+
+
+def _refuse_link_proxies(topology: Topology) -> None:
+    if topology.links:
+        raise BadClusterDirectory(f"{topology.directory} has link proxies (--proxy), so its nodes are fixed")
 
 
 def _require_majority(cluster: Cluster, name: str | None) -> Roster:
