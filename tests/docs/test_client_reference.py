@@ -1,6 +1,7 @@
 """docs/reference/python-api.md is current, and covers the whole public client."""
 
 import ast
+import inspect
 import re
 
 from kvstore import client
@@ -20,6 +21,13 @@ def test_every_method_is_described_and_has_an_asyncio_form() -> None:
         if callable(getattr(client.Client, name)) and not name.startswith("_"):
             assert re.search(rf"### Client\.{name}\n\n```[^`]+```\n\n[^#\n]", page), name
             assert hasattr(client.AsyncClient, name)
+
+
+def test_introduction_names_the_methods_without_a_timeout() -> None:
+    methods = {name: method for name, method in inspect.getmembers(client.Client, callable) if not name.startswith("_")}
+    without = {name for name, method in methods.items() if "timeout_s" not in inspect.signature(method).parameters}
+
+    assert without - {"from_env", "from_profile", "from_url"} == {"close", "mirror"}
 
 
 def test_signatures_are_valid_python() -> None:

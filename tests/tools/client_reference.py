@@ -22,11 +22,17 @@ The public names of `kvstore.client`. [The guide](../guides/python-client.md) sh
 
 `AsyncClient`, `AsyncWatch`, `AsyncMirror`, `AsyncLease`, `AsyncLock` and `AsyncElection` are the asyncio forms of the
 classes below: await their requests, and use `async with` and `async for`.
+
+Each method of `Client` but `close`, `mirror` and the constructors also takes the keyword `timeout_s`. The signatures
+leave it out.
 """
 _HANDLE_CLASSES = ("Client", "Watch", "Mirror", "Lease", "Lock", "Election")
 # The functions of `txn` that build comparisons; its other functions are internal.
 _COMPARISONS = (txn.value, txn.version, txn.create_revision, txn.mod_revision, txn.lease, txn.exists)
 _LINE_LENGTH_MAX = 100
+_TIMEOUT = "timeout_s: Duration | None = None"
+_SIBLINGS = {"Election": client.Lock, "Cache": client.Mirror}
+"""The members that a class shares with its sibling are described only there."""
 
 
 @functools.cache
@@ -67,12 +73,18 @@ def _signature(name: str, function: Any) -> str:
         if each.arg not in ("self", "cls")
     ]
 
+    keywords = [
+        _parameter(each.arg, each.annotation, default)
+        for each, default in zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True)
+    ]
+    if _TIMEOUT in keywords and hasattr(client.Client, name):
+        keywords.remove(_TIMEOUT)
+
     if arguments.vararg:
         parameters.append(_parameter(f"*{arguments.vararg.arg}", arguments.vararg.annotation, None))
-    elif arguments.kwonlyargs:
+    elif keywords:
         parameters.append("*")
-    for each, default in zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True):
-        parameters.append(_parameter(each.arg, each.annotation, default))
+    parameters += keywords
     if arguments.kwarg:
         parameters.append(_parameter(f"**{arguments.kwarg.arg}", arguments.kwarg.annotation, None))
 
@@ -86,8 +98,9 @@ def _docstring(member: Any) -> str:
     return re.sub(r"(?m)^```python$", "```python example", inspect.cleandoc(member.__doc__ or ""))
 
 
-def _members(cls: type) -> Iterator[str]:
-    """The public methods and properties, by name. Aliases are left out."""
+def _members(cls: type) -> dict[str, tuple[str, str]]:
+    """The signature and the docstring of each public method and property. Aliases are left out."""
+    members = {}
     for name in dir(cls):
         member = inspect.getattr_static(cls, name)
         function = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
@@ -98,12 +111,12 @@ def _members(cls: type) -> Iterator[str]:
         if function.__code__.co_name != name:  # a blocking wrapper
             function = getattr(getattr(client, f"Async{cls.__name__}"), name)
 
-        yield f"### {cls.__name__}.{name}"
         if isinstance(member, property):
-            yield f"Property: `{_annotation(_definition(function).returns)}`."
+            signature = f"Property: `{_annotation(_definition(function).returns)}`."
         else:
-            yield _signature(name, function)
-        yield _docstring(function)
+            signature = _signature(name, function)
+        members[name] = signature, _docstring(function)
+    return members
 
 
 def _class(cls: type, *, constructor: bool) -> Iterator[str]:
@@ -112,7 +125,17 @@ def _class(cls: type, *, constructor: bool) -> Iterator[str]:
     if constructor:
         yield _signature(cls.__name__, cls.__init__)
         yield _docstring(cls.__init__)
-    yield from _members(cls)
+
+    members = _members(cls)
+    shared = []
+    if sibling := _SIBLINGS.get(cls.__name__):
+        shared = [name for name, texts in _members(sibling).items() if members.get(name) == texts]
+        names = ", ".join(f"`{name}`" for name in shared)
+        yield f"As for [{sibling.__name__}](#{sibling.__name__.lower()}): {names}."
+
+    for name, texts in members.items():
+        if name not in shared:
+            yield from (f"### {cls.__name__}.{name}", *texts)
 
 
 def _record(cls: type) -> Iterator[str]:
