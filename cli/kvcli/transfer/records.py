@@ -38,7 +38,7 @@ _COMMON_MEMBERS: Final = frozenset(
 _UNIX_SECONDS_BOUNDS: Final = (10**9, 10**11)  # other numbers are more likely a duration, or milliseconds
 _WORD: Final = re.compile("[A-Z]?[a-z][a-z0-9]*|[A-Z0-9]+(?![a-z])")  # of a name in snake_case or camelCase
 _EXPIRY_WORDS: Final = frozenset({"ttl", "expire", "expires", "expiry", "expiration", "expireat", "expiresat"})
-_UNSET: Final = ("", "0", "-1", "False")
+_UNSET: Final = ("", "0", "0.0", "-1", "False")
 # What a store assigns to each write. It is not data, and starts again in the copy.
 _REVISION_MEMBERS: Final = frozenset({"create_revision", "mod_revision", "version", "stamp"})
 _CONSUL_MEMBERS: Final = frozenset({"Key", "Value", "Session", "CreateIndex", "ModifyIndex", "LockIndex"})
@@ -83,7 +83,8 @@ def parse_record(item: Any, form: str | None = None) -> Record:
     has_lease = bool(lease) and str(lease) != "0"
     ignored = _ignored_members(item, form or format_of(item), typed)
     for name in ignored:
-        if _changes_meaning(name, item[name], has_deadline=expires_at_ms is not None):
+        is_decoded = name == "encoding" and item[name] == "base64" and "value_base64" in item
+        if not is_decoded and _changes_meaning(name, item[name], has_deadline=expires_at_ms is not None):
             raise ValueError(f'"{name[:64]}" seems to give an expiry or encoding that is unknown: convert or remove it')
 
     return Record(
@@ -113,17 +114,15 @@ def _deadline_of_ttl_ms(item: dict[str, Any]) -> int | None:
     ttl_members = [name for name in _TTL_MEMBERS if item.get(name) is not None]
     if len(ttl_members) > 1 and ttl_members[1] != "expiration_ttl":  # earlier releases ignored that one
         raise ValueError(f'give "{ttl_members[0]}" or "{ttl_members[1]}", but not both')
-    if not ttl_members:
-        return None
 
-    name = ttl_members[0]
-    is_in_ms = name == "ttl_ms"
-    ttl = whole_number(name, item[name], _ABSENT) if is_in_ms else _seconds(name, item[name])
-    # In redis-dump, 0 is less than a second. Elsewhere it commonly means no time to live.
-    if ttl == _PERSISTENT or (ttl == 0 and not _is_from_redis_dump(item)):
-        return None
-    # _ABSENT gives a deadline in the past, so the key is skipped as expired.
-    return now_ms() + round(ttl if is_in_ms else ttl * 1_000)
+    for name in ttl_members:
+        is_in_ms = name == "ttl_ms"
+        ttl = whole_number(name, item[name], _ABSENT) if is_in_ms else _seconds(name, item[name])
+        # In redis-dump, 0 is less than a second. Elsewhere it commonly means no time to live.
+        if ttl != _PERSISTENT and (ttl != 0 or _is_from_redis_dump(item)):
+            # _ABSENT gives a deadline in the past, so the key is skipped as expired.
+            return now_ms() + round(ttl if is_in_ms else ttl * 1_000)
+    return None
 
 
 def _seconds(name: str, value: Any) -> float:
@@ -167,7 +166,9 @@ def _changes_meaning(name: str, value: Any, *, has_deadline: bool) -> bool:
     words = [word.lower() for word in _WORD.findall(name)]
     if "encoding" in words:  # dumps of Redis also name its internal encodings, which do not matter
         return str(value).lower() in ("base64", "base64url", "hex", "gzip")
-    return "base64" in words or not (has_deadline or _EXPIRY_WORDS.isdisjoint(words))
+    if "base64" in words:  # text in such a member is other data
+        return str(value).lower() in ("true", "1")
+    return not (has_deadline or _EXPIRY_WORDS.isdisjoint(words))
 
 
 def encode_line(key: bytes, value: bytes) -> bytes:

@@ -441,12 +441,17 @@ async def test_file_is_refused_if_it_has_an_unknown_encoding_or_expiry(kv, store
         ({"ttl": 3_600, "expires_at": "2030-01-01"}, 1),
         ({"ttl": 3_600, "expiration_ttl": 3_600}, 1),
         ({"ttl": -1, "expiration": -1}, None),
+        ({"ttl": 0, "expiration_ttl": 3_600}, 1),
         ({"expired": "no"}, None),
+        ({"expires": 0.0}, None),
+        ({"icon_base64": "aGk="}, None),
+        ({"value": None, "value_base64": "eA==", "encoding": "base64"}, None),
     ],
     ids=json.dumps,
 )
 async def test_record_whose_expiry_is_clear_is_imported(kv, store: MemoryStore, members: dict, hours) -> None:
-    write_lines({"key": "new/key", "value": "x", **members})
+    record = {"key": "new/key", "value": "x", **members}
+    write_lines({name: value for name, value in record.items() if value is not None})
 
     await kv("import file")
 
