@@ -28,8 +28,9 @@ _LOG_LINE: Final = re.compile(rf"jepsen\.(?:util|print)(?::| -)?\s+{_COLUMNS}")
 # A line that begins like this is an operation, even if the rest of it is damaged.
 _OPERATION_STARTS: Final = {
     _TXT_LINE: re.compile(r"^[0-9]+ *\t"),
-    _LOG_LINE: re.compile(r"jepsen\.(?:util|print)(?::| -)?\s+[0-9]+ *\t"),
+    _LOG_LINE: re.compile(r"jepsen\.(?:util|print)(?::| -)?\s+[0-9]+\s"),
 }
+_JOINED_OPERATION: Final = re.compile(rf"[0-9]\s+(?:{'|'.join(_EVENTS)})\s+:")
 
 
 class _Event(NamedTuple):
@@ -108,6 +109,8 @@ def _text_events(lines: Iterator[tuple[int, str]]) -> Iterator[_Event]:
             continue
 
         process, event, f, rest = match.groups()
+        if _JOINED_OPERATION.search(rest):
+            raise ValueError("not a line of Jepsen's: it has two operations")
         if process.startswith(":"):  # such as :nemesis, whose values need not be EDN
             yield _Event(number, process, event, f, rest.strip())
         else:

@@ -207,9 +207,17 @@ def test_every_format_is_offered():
     assert chaos._FORMATS == formats.FORMATS
 
 
-@pytest.mark.parametrize("layout", ["jepsen.log", "early log", "history.txt"])
+@pytest.mark.parametrize("layout", ["jepsen.log", "console", "early log", "history.txt"])
 def test_damaged_operation_is_refused(tmp_path, layout):
     events = [*succeeds(":write", "1"), ("1", ":invoke", ":read", "nil"), ("1", "ok", ":read", "7")]
 
     with pytest.raises(BadHistory, match="not a line of Jepsen's"):
         read(tmp_path, LAYOUTS[layout](events))
+
+
+@pytest.mark.parametrize("layout", ["console", "early log", "history.txt"])
+def test_lines_that_have_lost_their_line_feed_are_refused(tmp_path, layout):
+    first, last = (LAYOUTS[layout](succeeds(":write", value)) for value in ("1", "2"))
+
+    with pytest.raises(BadHistory, match="it has two operations"):
+        read(tmp_path, first.rstrip() + last)
