@@ -105,7 +105,7 @@ class Roster:
         for entry in self.external.values():
             known = entry | {"state": "external", "role": entry.get("role") if entry.get("reachable") else None}
             nodes.append({field: known.get(field) for field in fields})
-        return description | {"endpoints": self.endpoints, "nodes": nodes}
+        return description | {"endpoints": self.endpoints or description["endpoints"], "nodes": nodes}
 
     def _is_removed(self, name: str) -> bool:
         says_so = self._says(name, REMOVED_FROM_CLUSTER)
@@ -196,16 +196,15 @@ class Roster:
 
     def is_cut_off(self, name: str) -> bool:
         """Whether cut links separate the node from a majority of the voters, or from a leader that has one."""
-        if not self.cut_links:
-            return False
-
-        def reaches_majority(node: str) -> bool:
-            return sum(self._is_linked(node, voter) for voter in self.voters_up) >= self.voters_needed
-
         leader = self._newest_view.get("leader")
-        if leader in self.voters_up and reaches_majority(leader):
+        if leader in self.voters_up and not self.is_in_minority(leader):
             return not self._is_linked(name, leader)
-        return not reaches_majority(name)
+        return self.is_in_minority(name)
+
+    def is_in_minority(self, name: str) -> bool:
+        """Whether links are cut, and the node reaches no majority of the voters."""
+        reached = sum(self._is_linked(name, voter) for voter in self.voters_up)
+        return bool(self.cut_links) and reached < self.voters_needed
 
     def _is_linked(self, one: str, other: str) -> bool:
         return self.cut_links.isdisjoint([(one, other), (other, one)])

@@ -33,8 +33,10 @@ def up(cluster: Cluster, timeout_s: float, names: Sequence[str] = (), *, new_por
     launch(cluster, targets)
 
     roster = wait(cluster, targets, timeout_s, needs_majority=not names)
-    if set(names).isdisjoint(roster.members):  # a removal may show only now. It does not spoil the start of the others
-        _require_members(roster, names)
+    # A removal may show only now. It spoils the start only if none of the nodes is still a member.
+    wanted = names or cluster.topology.names
+    if set(wanted).isdisjoint(roster.members):
+        _require_members(roster, wanted)
     if not roster.has_majority:
         cluster.report(f"{roster.describe_majority()}. Until then only --level one works")
 
@@ -93,7 +95,8 @@ def wait(cluster: Cluster, names: Sequence[str], timeout_s: float, *, needs_majo
                 raise roster.advise_repair(NotReady(f"{', '.join(refused)} {lost} data"))
             if not needs_majority and not roster.has_majority:
                 return roster
-            if cut_off := [name for name in waiting if roster.is_cut_off(name)]:
+            # A node that has lost only its link to the leader becomes ready after a handover.
+            if cut_off := [name for name in waiting if roster.is_cut_off(name) and roster.is_in_minority(name)]:
                 raise roster.advise_repair(NotReady(f"{', '.join(cut_off)} cannot become ready in this partition"))
 
         if time.monotonic() >= deadline:

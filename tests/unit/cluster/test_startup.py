@@ -1,0 +1,51 @@
+"""`kv cluster up` and `restart` wait for what can happen, and end at once otherwise."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from kvcluster import startup
+from kvcluster.faults import cut_pairs, parse_groups
+from kvcluster.roster import Roster
+from kvcluster.supervisor import NotReady
+from kvcluster.topology import Topology
+
+
+def cluster_with(monkeypatch, topology, *rosters):
+    """A cluster whose nodes listen, and whose roster is each of `rosters` in turn."""
+    monkeypatch.setattr(Roster, "of", Mock(side_effect=rosters))
+    monkeypatch.setattr(startup, "_wait_until_listening", Mock())
+    return Mock(topology=topology)
+
+
+def partitioned(topology, groups, leader):
+    members = [{"name": name, "voter": True, "reachable": True} for name in topology.names]
+    view = {"node": leader, "leader": leader, "term": 1, "commit_index": 5, "members": members}
+    running = dict.fromkeys(topology.names, "running")
+    return Roster(topology, running, {}, {leader: view}, frozenset(cut_pairs(parse_groups(groups))))
+
+
+def test_node_without_a_link_to_the_leader_is_awaited_until_the_handover(monkeypatch, tmp_path):
+    topology = Topology.create(tmp_path, 3)
+    before, after = (partitioned(topology, "n1|n2", leader) for leader in ("n1", "n3"))
+
+    assert startup.wait(cluster_with(monkeypatch, topology, before, after), ["n2"], timeout_s=600) is after
+
+
+def test_node_in_a_minority_is_not_awaited(monkeypatch, tmp_path):
+    topology = Topology.create(tmp_path, 3)
+    cluster = cluster_with(monkeypatch, topology, partitioned(topology, "n1,n3|n2", "n1"))
+
+    with pytest.raises(NotReady, match="n2 cannot become ready in this partition"):
+        startup.wait(cluster, ["n2"], timeout_s=600)
+
+
+def test_directory_whose_nodes_were_all_removed_says_so_and_keeps_its_endpoints(monkeypatch, tmp_path):
+    topology = Topology.create(tmp_path, 1)
+    removed = Roster(topology, {"n1": "running"}, {"n1": "was removed from the cluster"}, {}, frozenset())
+
+    with pytest.raises(NotReady, match="not a member of the cluster: n1"):
+        startup.up(cluster_with(monkeypatch, topology, removed, removed), timeout_s=600)
+
+    description = {"endpoints": [topology.node("n1").http], "nodes": [{"name": "n1"}]}
+    assert removed.apply_to(description)["endpoints"] == description["endpoints"]
