@@ -3,4 +3,9 @@
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
 setup_venv run
+
+# After the quick start, only options that describe a new cluster start a second one.
+if [[ ! " $*" =~ \ --(nodes|proxy|redis|etcd|tls) && -e kv-quickstart/cluster.json && ! -e kv-cluster/cluster.json ]]; then
+    export KV_CLUSTER_DIR=${KV_CLUSTER_DIR:-kv-quickstart}
+fi
 run_kv_cluster up ${1+"$@"}

@@ -16,6 +16,7 @@ from kvcli.display.local_cluster import connect_line, print_cluster, print_diffe
 from kvcli.help import completing
 from kvcli.help.local_cluster import (
     LEADER,
+    advise_quickstart,
     advising_on_interrupt,
     find_directory,
     open_cluster,
@@ -48,7 +49,8 @@ _dir_option = click.option(
     default=str(folders.DEFAULT_DIRECTORY),
     show_default=True,
     callback=_none_if_default,
-    help="Directory of the cluster. If the default has none, that of the quick start is used.",
+    help="Directory of the cluster. If the default has none, that of the quick start is used, but not to create or "
+    "purge a cluster.",
 )
 
 
@@ -122,12 +124,15 @@ def up(
     from kvcluster.roster import Roster
 
     # `features` has the flags --proxy, --redis, --etcd and --tls.
-    describes_new_cluster = nodes is not None or any(features.values())
-    if names and describes_new_cluster:
+    if names and (nodes is not None or any(features.values())):
         raise click.UsageError("NODE is for an existing cluster, so it cannot be combined with options for a new one.")
     if len(names) == 1 and names[0].isdecimal():
         raise click.UsageError(f"NODE is a name such as n1. Did you mean '--nodes {names[0]}'?")
-    directory = find_directory(directory, or_quickstart=not describes_new_cluster)
+
+    # A script that starts a cluster of its own, and purges it later, must not get the data of the quick start.
+    if not names and directory is None and folders.local_folder() != folders.local_folder(or_quickstart=False):
+        output.message(f"starting a second cluster; for that of the quick start, add --dir {folders.local_folder()}")
+    directory = find_directory(directory, or_quickstart=bool(names))
 
     def start(local_cluster: "Cluster", timeout_s: float) -> None:
         targets = list(dict.fromkeys(resolve_nodes(local_cluster, names).values()))
@@ -163,7 +168,7 @@ def env(directory: Path | None) -> None:
 
     They are KV_CLUSTER_DIR and KV_ENDPOINTS; with TLS, also KV_CACERT, KV_CERT and KV_KEY; with --redis or --etcd, also
     KV_REDIS_ENDPOINTS, KV_ETCD_ENDPOINTS and those of etcdctl. They are JSON only with -o json, not with KV_OUTPUT.
-    Those that remain from another local cluster are set to the empty string.
+    Those of kv that remain from another local cluster are set to the empty string.
     """
     from kvcli.connection.leftovers import leftover_variables
     from kvcluster.roster import Roster
@@ -294,7 +299,7 @@ def heal(directory: Path | None) -> None:
 
 @cluster.command()
 @click.argument("names", metavar="[NODE]...", nargs=-1, shell_complete=completing.nodes)
-@click.option("--purge", is_flag=True, help="Delete the data too. For the quick start's cluster, --dir is required.")
+@click.option("--purge", is_flag=True, help="Delete the data too.")
 @_dir_option
 @global_options
 def down(names: tuple[str, ...], directory: Path | None, purge: bool) -> None:
@@ -338,9 +343,7 @@ def _open_to_stop(directory: Path) -> "Cluster":
         return open_cluster(directory)
 
     error = BadClusterDirectory(f"{directory} holds no cluster; nothing was stopped or deleted. Check --dir.")
-    if folders.kind_of(folders.QUICKSTART_DIRECTORY) == "local":
-        advise(error, f"for the cluster of the quick start, add --dir {folders.QUICKSTART_DIRECTORY}")
-    raise error
+    raise advise_quickstart(error)
 
 
 def _open_with_proxies(directory: Path | None) -> "Cluster":

@@ -11,7 +11,7 @@ from kvcli import output
 from kvcli.commands import cluster_hosts
 from kvcli.display.local_cluster import connect_line
 from kvcli.help import completing
-from kvcli.help.local_cluster import LEADER, advising_on_interrupt, find_directory, open_cluster, resolve_node
+from kvcli.help.local_cluster import LEADER, advising_on_interrupt, open_cluster, resolve_node
 from kvcli.help.pages import command
 from kvcli.help.sizes import even_size
 from kvcli.options import global_options, output_mode, settings
@@ -29,7 +29,7 @@ _dir_option = click.option(
     "--dir",
     "directory",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Directory of the cluster: by default that of 'kv cluster init' if there is one, else as for 'up'.",
+    help="Directory of the cluster: by default that of 'kv cluster init', or else KV_CLUSTER_DIR or kv-cluster.",
 )
 wait_option = click.option(
     "--wait",
@@ -123,7 +123,8 @@ def _local_directory(given: Path | None, name: str | None) -> Path | None:
         is_missing = not (given / folders.FILE_NAME).exists()
         return given if folders.kind_of(given) == "local" or (is_missing and _is_local_name(name)) else None
 
-    local = folders.local_folder()
+    # An operator who means a cluster on hosts may stand in a clone, so the quick start's cluster is never guessed.
+    local = folders.local_folder(or_quickstart=False)
     for_hosts = cluster_hosts.directories_in_reach()
     if not for_hosts:
         if folders.kind_of(local) == "hosts":
@@ -131,7 +132,7 @@ def _local_directory(given: Path | None, name: str | None) -> Path | None:
             raise click.UsageError(f"{local} is for separate hosts, where KV_CLUSTER_DIR does not apply. Add {choice}.")
         if re.search(r"\w[.:]", name or "") and not (folders.kind_of(local) and name in Topology.load(local).names):
             return None  # the address of a host, given in the wrong working directory
-        return find_directory(None) if folders.kind_of(local) == "local" or _is_local_name(name) else None
+        return local if folders.kind_of(local) == "local" or _is_local_name(name) else None
 
     if folders.kind_of(local) == "local" and (_is_local_name(name) or name in Topology.load(local).names):
         choices = cluster_hosts.dir_choices([local, *for_hosts])

@@ -9,10 +9,10 @@ from kvcluster import folders
 from kvcluster.reservations import reserving_cluster_file
 from kvcluster.topology import HOST, TLS_DIR_NAME
 
-# Those that only some clusters have.
-_FILES: Final = ("KV_CACERT", "KV_CERT", "KV_KEY", "ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY")
-_ADDRESSES: Final = ("KV_REDIS_ENDPOINTS", "KV_ETCD_ENDPOINTS", "ETCDCTL_ENDPOINTS")
-_ADDRESS: Final = re.compile(rf"(?:https?://)?{re.escape(HOST)}:(?P<port>\d{{1,5}})")
+# Those that only some clusters have. etcdctl warns of empty variables, so its own are left alone.
+_FILES: Final = ("KV_CACERT", "KV_CERT", "KV_KEY")
+_ADDRESSES: Final = ("KV_REDIS_ENDPOINTS", "KV_ETCD_ENDPOINTS")
+_ADDRESS: Final = re.compile(rf"{re.escape(HOST)}:(?P<port>\d{{1,5}})")
 
 
 def leftover_variables() -> list[str]:

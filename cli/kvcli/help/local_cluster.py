@@ -27,6 +27,13 @@ def find_directory(given: Path | None, *, or_quickstart: bool = True) -> Path:
     return directory
 
 
+def advise_quickstart(error: LocalError) -> LocalError:
+    """Say how to name the quick start's cluster, if there is one. Return `error`."""
+    if folders.kind_of(folders.QUICKSTART_DIRECTORY) == "local":
+        advise(error, f"for the cluster of the quick start, add --dir {folders.QUICKSTART_DIRECTORY}")
+    return error
+
+
 def open_cluster(directory: Path) -> "Cluster":
     """Open the cluster. If there is none, raises BadClusterDirectory with advice on how to start one."""
     from kvcluster.supervisor import Cluster
@@ -36,7 +43,7 @@ def open_cluster(directory: Path) -> "Cluster":
         return Cluster.open(directory, output.message)
     except BadClusterDirectory as error:
         if not (directory / folders.FILE_NAME).exists():  # otherwise 'up' would not help
-            advise(error, "to start one", cluster_command(directory, "up"))
+            advise(advise_quickstart(error), "to start one", cluster_command(directory, "up"))
         raise
 
 

@@ -54,6 +54,20 @@ def test_acknowledged_write_survives_a_failover(shell, tmp_path):
     assert not (tmp_path / "kv-cluster").exists()
 
 
+@pytest.mark.parametrize(
+    ("arguments", "used"), [("", "kv-quickstart"), ("--wait 60", "kv-quickstart"), ("--nodes=3", ""), ("--tls", "")]
+)
+def test_up_starts_a_second_cluster_only_with_options_for_a_new_one(tmp_path, arguments, used):
+    (tmp_path / "kv-quickstart").mkdir()
+    Topology.create(tmp_path / "kv-quickstart", 1).save()
+    shutil.copy(ROOT / "cluster" / "up.sh", tmp_path)
+    (tmp_path / "setup.sh").write_text('setup_venv() { :; }; run_kv_cluster() { printf %s "${KV_CLUSTER_DIR:-}"; }')
+
+    done = subprocess.run(["./up.sh", *arguments.split()], cwd=tmp_path, env=environment(), capture_output=True)
+
+    assert (done.returncode, done.stdout.decode()) == (0, used)
+
+
 def test_scripts_name_the_quick_start_and_how_to_get_kv(shell, tmp_path):
     for name in ("kv-quickstart", "kv-cluster"):
         (tmp_path / name).mkdir()

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvcli.commands import cluster_hosts
-from kvcluster import lifecycle, members
+from kvcluster import members, startup
 from kvcluster.production.plan import FORMAT
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import FILE_NAME, Topology
@@ -52,17 +52,17 @@ def test_default_is_the_quick_start_only_if_there_is_no_other(monkeypatch, clust
     assert output.splitlines()[0].rstrip("'").endswith(f"/{used}")
 
 
-@pytest.mark.parametrize(
-    ("arguments", "used"),
-    [("", "kv-quickstart"), ("--wait 60", "kv-quickstart"), ("--nodes 3", "kv-cluster"), ("--tls", "kv-cluster")],
-)
-def test_only_options_of_a_new_cluster_start_a_second_one(monkeypatch, arguments, used):
+@pytest.mark.parametrize("arguments", ["", "--wait 60", "--nodes 3"])
+def test_script_with_a_cluster_of_its_own_spares_the_quick_start(monkeypatch, capsys, arguments):
     make_local("kv-quickstart")
-    bring_up = Mock(return_value=Cluster.open(Path("kv-quickstart")))
-    monkeypatch.setattr(lifecycle, "bring_up", bring_up)
+    monkeypatch.setattr(startup, "up", Mock())
 
     assert kv("cluster", "up", *arguments.split())[0] == 0
-    assert bring_up.call_args.args[0] == Path(used)
+    assert "add --dir kv-quickstart" in capsys.readouterr().err
+
+    monkeypatch.setenv("KV_CLUSTER_DIR", json.loads(kv("-o", "json", "cluster", "env")[1])["KV_CLUSTER_DIR"])
+    assert kv("cluster", "down", "--purge")[0] == 0
+    assert os.listdir() == ["kv-quickstart"]
 
 
 def test_repeated_purge_spares_the_quick_start(capsys):
@@ -127,7 +127,8 @@ def test_command_for_hosts_refuses_a_local_directory(capsys, command, flag):
     [
         ("kv-cluster", "", "add", "local"),
         ("kv-cluster", "", "add kv4", "local"),
-        ("kv-quickstart", "", "remove n3", "local"),
+        ("kv-quickstart", "", "remove n3", "add --dir kv-quickstart"),
+        ("kv-quickstart", "", "add db4", "hosts"),
         ("kv-quickstart", "", "add 127.0.0.4", "hosts"),
         ("kv-cluster", "", "remove kv3.example.com", "hosts"),
         ("", "kv-production", "add n4", "hosts"),
@@ -137,7 +138,7 @@ def test_command_for_hosts_refuses_a_local_directory(capsys, command, flag):
         ("kv-cluster", "profile", "remove kv3", "hosts"),
         ("kv-cluster", "kv-production", "add", "--dir kv-cluster or --dir kv-production"),
         ("kv-cluster", "kv-production", "add n4", "--dir kv-cluster or --dir kv-production"),
-        ("kv-quickstart", "profile", "remove n3", "--dir kv-quickstart or --dir profile"),
+        ("kv-quickstart", "profile", "remove n3", "hosts"),
         ("kv-cluster", "profile", "remove leader", "--dir kv-cluster or --dir profile"),
         ("kv-cluster", "kv-production", "add --dir kv-cluster", "local"),
         ("kv-cluster", "kv-production", "remove n3 --dir kv-production", "hosts"),

@@ -20,13 +20,13 @@ from kvstore.errors import DeadlineExceeded, NotFound
 from tests.support.cli.command_tree import kv
 
 OPTIONAL = {"KV_CACERT", "KV_CERT", "KV_KEY", "KV_REDIS_ENDPOINTS", "KV_ETCD_ENDPOINTS"}
-OPTIONAL |= {"ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY", "ETCDCTL_ENDPOINTS"}
+OF_ETCDCTL = {"ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY", "ETCDCTL_ENDPOINTS"}  # it warns of empty ones
 
 
 @pytest.fixture
 def create(tmp_path, monkeypatch):
     """Makes clusters that never start, in an empty working directory."""
-    for name in (*OPTIONAL, "KV_CLUSTER_DIR"):
+    for name in (*OPTIONAL, *OF_ETCDCTL, "KV_CLUSTER_DIR"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.chdir(tmp_path)
@@ -78,7 +78,7 @@ def test_env_keeps_the_variables_of_the_user(create, evaluate_env, monkeypatch, 
     create("plain")
     evaluate_env("plain")
     monkeypatch.setenv("KV_CACERT", str(tmp_path / "tls" / "ca.pem"))
-    monkeypatch.setenv("ETCDCTL_ENDPOINTS", "http://127.0.0.1:2379")
+    monkeypatch.setenv("KV_ETCD_ENDPOINTS", "127.0.0.1:2379")
     assert evaluate_env("plain") == set()
 
 
