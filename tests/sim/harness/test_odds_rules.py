@@ -147,6 +147,12 @@ def test_a_real_node_has_ten_seconds_to_serve(stall_s, is_refuted, monkeypatch):
     assert (bool(observation.wrong), observation.mismatch("one")) == (is_refuted, is_refuted)
 
 
+def test_a_later_read_of_a_client_names_its_write_at_a_dead_node():
+    wrong = "\n".join(observe(ALL_DOWN, lie=lies.dead_node_blocks_its_client).wrong)
+
+    assert "did not serve http/read with KV-Pending" in wrong
+
+
 def test_a_backup_at_one_may_wait_for_a_slow_disk(monkeypatch):
     monkeypatch.setattr(simulated, "_SYNCS_S", (0.1,))
 

@@ -185,6 +185,19 @@ class TestReport:
         page = render_page(refuted_run())
         assert page.index("<h1>Exact formula refuted</h1>") < page.index("<td>2 of 4") < page.index("<figure>")
 
+    def test_only_a_random_run_has_the_table_of_samples(self):
+        heading = f"<h3>{sample_table(random_run()['cells']).title}"
+
+        assert heading in html.unescape(render_page(random_run()))
+        assert heading not in html.unescape(render_page(default_run()))
+
+    @pytest.mark.parametrize(("outcome", "wrong"), [("acknowledged", 0), ("refused", 1)])
+    def test_kinds_that_were_not_served_as_predicted_are_counted(self, outcome, wrong):
+        observation = observe([3])[0]
+        observation.kinds = {"http/delete": outcome}
+
+        assert f"1 kind, {wrong} not served as predicted" in render_page(result_of([observation]))
+
     def test_json_result_has_the_shape_of_odds_json(self) -> None:
         trials = [*exhaustive_trials(4), *plan_trials([Layout(4)], ps=[0.3], trials=5, seed=1, every=False)]
         found = evaluate_with_defaults([correct_observation(trial) for trial in trials], ps=[0.3])
