@@ -98,13 +98,7 @@ def _rate(generator: list[str], system: System, method: str, seconds: float) -> 
 def _latency_cells(ours: list[list[float]], theirs: list[list[float]]) -> list[str]:
     """The cells of a row, from each system's latencies in each round."""
     medians = [[*map(statistics.median, rounds)] for rounds in (ours, theirs)]
-    samples = [[each for latencies in rounds for each in latencies] for rounds in (ours, theirs)]
-    p99 = [statistics.quantiles(each, n=100, method="inclusive")[-1] for each in samples]
-    return [
-        *(markdown.median(each, digits=1) for each in medians),
-        markdown.ratio(*medians),
-        *(f"{ms:.1f}" for ms in p99),
-    ]
+    return [*(markdown.median(each, digits=1) for each in medians), markdown.ratio(*medians)]
 
 
 def _compare(systems: list[System], generator: list[str], rounds: int, seconds: float) -> list[list[str]]:
@@ -126,7 +120,7 @@ def _compare(systems: list[System], generator: list[str], rounds: int, seconds: 
 
     table = [[row.title, *_latency_cells(*both)] for row, both in latencies.items()]
     for method, both in rates.items():
-        table.append([f"{method}s per second, 64 clients", *map(markdown.median, both), markdown.ratio(*both), "", ""])
+        table.append([f"{method}s per second, 64 clients", *map(markdown.median, both), markdown.ratio(*both)])
     return table
 
 
@@ -148,7 +142,7 @@ def main() -> None:
             ):
                 rows = _compare([ours, theirs], generator, options.rounds, options.seconds)
             setting = f"syncs {sync_ms} ms, round trips {round_trip_ms} ms"
-            header = [setting, "kvstore, p50 ms", theirs.title, "ratio", "kvstore, p99 ms", "etcd"]
+            header = [setting, "kvstore, p50 ms", theirs.title, "ratio"]
             tables.append(markdown.table(header, rows))
     markdown.publish("\n\n".join([markdown.caption(options.rounds), *tables]), options.page, "latency")
 

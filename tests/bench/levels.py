@@ -112,12 +112,10 @@ def main() -> None:
     columns = {}
     with tempfile.TemporaryDirectory(prefix="kv-bench-") as directory:
         with nodes.running_cluster(Path(directory) / "near", size=3) as cluster:
-            nodes.preload(cluster)
             columns["ms, nodes 0 ms apart"] = latencies(cluster, "leader")
             rate_rows = rates(cluster, 0)
 
         with nodes.running_cluster(Path(directory) / "distant", size=3, proxy=True) as cluster:
-            nodes.preload(cluster)
             faults.delay(cluster.topology, None, NEAR_ROUND_TRIP_MS / 2)
             rate_rows += rates(cluster, NEAR_ROUND_TRIP_MS)
 

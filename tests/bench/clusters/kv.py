@@ -1,6 +1,5 @@
 """Three kvstore nodes, as `kv cluster up` starts them."""
 
-import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,7 @@ class KvCluster:
 
     def __init__(self, directory: Path, **options: Any) -> None:
         """`options` are those of `bring_up`."""
-        self.version = f"kvstore {__version__}{_commit_suffix()}"
+        self.version = f"kvstore {__version__}"
         try:
             self.cluster = bring_up(directory / "kvstore", nodes=3, redis=True, etcd=True, **options)
         except BaseException:
@@ -46,20 +45,3 @@ class KvCluster:
 
     def stop(self) -> None:
         self.cluster.down()
-
-
-def _commit_suffix() -> str:
-    """A version suffix with the checkout's commit, marked if the store has uncommitted changes.
-
-    Empty outside a checkout.
-    """
-    commit = _git("rev-parse", "--short", "HEAD")
-    if commit is None:
-        return ""
-    return f" ({commit}{'-dirty' if _git('status', '--porcelain', '--', 'kvstore') else ''})"
-
-
-def _git(*arguments: str) -> str | None:
-    root = Path(__file__).resolve().parents[3]
-    process = subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True, check=False)
-    return process.stdout.strip() if process.returncode == 0 else None
