@@ -16,7 +16,7 @@ from kvcli.help.shapes import ELSEWHERE, SHAPES, WITHOUT
 from kvcli.main import cli
 
 _COLUMNS: Final = 140
-_REPEATED_WORDS_MAX: Final = 12  # a repetition up to this length is easier to read than a link
+_REPEATED_WORDS_MAX: Final = 8  # a repetition up to this length is easier to read than a link
 _OBVIOUS_USAGES: Final = ("[OPTIONS]", "[OPTIONS] COMMAND [ARGS]...")  # these would only repeat the heading
 
 _Option = tuple[str, str]

@@ -31,7 +31,7 @@ _HANDLE_CLASSES = ("Client", "Watch", "Mirror", "Lease", "Lock", "Election")
 _COMPARISONS = (txn.value, txn.version, txn.create_revision, txn.mod_revision, txn.lease, txn.exists)
 _LINE_LENGTH_MAX = 100
 _TIMEOUT = "timeout_s: Duration | None = None"
-_SIBLINGS = {"Election": client.Lock, "Cache": client.Mirror}
+_SIBLINGS = {"Lease": client.Lock, "Election": client.Lock, "Cache": client.Mirror}
 """The members that a class shares with its sibling are described only there."""
 
 
