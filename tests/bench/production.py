@@ -46,8 +46,6 @@ class Load(NamedTuple):
 _PUTS = Workload("put", clients=64)
 _GETS = Workload("get", clients=64)
 LOADS: Final = {
-    "http-put-one": Load("put at ONE", "HTTP", _PUTS, "one"),
-    "http-put-all": Load("put at ALL", "HTTP", _PUTS, "all"),
     "http-put": Load("put at QUORUM", "HTTP", _PUTS, etcd="put"),
     "put": Load("put", "gRPC", _PUTS),
     "http-get-one": Load("get at ONE", "HTTP", _GETS, "one", etcd="stale"),
@@ -105,11 +103,7 @@ class Target:
 
     def _http(self, load: Load, seconds: float) -> Sample:
         cluster = self.system.cluster
-        sample = http_load.measure(cluster, nodes.leader(cluster), load.workload, seconds, self._token, load.level)
-        # Writes at level ONE must not be replicated during the next load. A read at ALL waits for them.
-        with Client(cluster.endpoints, tls=cluster.tls, timeout_s=_TIMEOUT_S) as client:
-            client.get("key0", level="all")
-        return sample
+        return http_load.measure(cluster, nodes.leader(cluster), load.workload, seconds, self._token, load.level)
 
     def _own_client(self, stack: ExitStack) -> dict[str, Callable[[bytes], object]]:
         endpoints = self.system.cluster.endpoints
