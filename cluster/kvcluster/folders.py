@@ -36,10 +36,13 @@ def local_folder(*, or_quickstart: bool = True) -> Path:
 
     That is KV_CLUSTER_DIR, or else ./kv-cluster. With `or_quickstart`, it is ./kv-quickstart if only that has one.
     """
-    if configured := os.environ.get(DIRECTORY_VARIABLE):
-        return Path(configured)
-
-    has_default = (DEFAULT_DIRECTORY / FILE_NAME).exists()
-    if or_quickstart and not has_default and kind_of(QUICKSTART_DIRECTORY) == "local":
+    if or_quickstart and has_only_quickstart():
         return QUICKSTART_DIRECTORY
-    return DEFAULT_DIRECTORY
+    return Path(os.environ.get(DIRECTORY_VARIABLE) or DEFAULT_DIRECTORY)
+
+
+def has_only_quickstart() -> bool:
+    """Whether ./kv-quickstart has a cluster, while ./kv-cluster has none and KV_CLUSTER_DIR is not set."""
+    if os.environ.get(DIRECTORY_VARIABLE) or (DEFAULT_DIRECTORY / FILE_NAME).exists():
+        return False
+    return kind_of(QUICKSTART_DIRECTORY) == "local"

@@ -130,7 +130,7 @@ def up(
         raise click.UsageError(f"NODE is a name such as n1. Did you mean '--nodes {names[0]}'?")
 
     # A script that starts a cluster of its own, and purges it later, must not get the data of the quick start.
-    if not names and directory is None and folders.local_folder() != folders.local_folder(or_quickstart=False):
+    if not names and directory is None and folders.has_only_quickstart():
         output.message(f"starting a second cluster; for that of the quick start, add --dir {folders.local_folder()}")
     directory = find_directory(directory, or_quickstart=bool(names))
 

@@ -22,7 +22,7 @@ def find_directory(given: Path | None, *, or_quickstart: bool = True) -> Path:
         return given
 
     directory = folders.local_folder(or_quickstart=or_quickstart)
-    if directory != folders.local_folder(or_quickstart=False):
+    if or_quickstart and folders.has_only_quickstart():
         output.message(f"using the cluster in {directory}")
     return directory
 
