@@ -55,7 +55,8 @@ class Content(Enum):
 class Kind:
     """A row of the table. `holds` is the type of its key, or "" if only the outcome is judged.
 
-    `refusal_s_max` bounds its timeout where it has too few nodes.
+    - `refusal_s_max` bounds its timeout where it has too few nodes.
+    - `is_slow`: it may take long even at ONE, as a backup does while it waits for a snapshot.
     """
 
     name: str
@@ -63,6 +64,7 @@ class Kind:
     request: Request
     holds: str = "string"
     refusal_s_max: float = field(default=math.inf, kw_only=True)
+    is_slow: bool = field(default=False, kw_only=True)
 
     @property
     def protocol(self) -> str:
@@ -163,7 +165,7 @@ LATER_DELETE: Final = Write(
 )
 READ: Final = Read("http/read", LEVELS, Http("GET /v1/kv/$key"))
 PLAIN: Final = (PUT, DELETE, READ)
-BACKUP: Final = Read("http/backup", _ONE_QUORUM, Http("GET /v1/snapshot"), "")
+BACKUP: Final = Read("http/backup", _ONE_QUORUM, Http("GET /v1/snapshot"), "", is_slow=True)
 SETTING: Final = _unchecked(
     "http/setting", _QUORUM, Http(f"PUT /v1/settings/{SETTING_NAME}", '{"value": $number}', adds_level=False)
 )

@@ -19,7 +19,6 @@ from itertools import islice
 from typing import Final, Protocol
 
 from kvjepsen.odds.kinds import (
-    BACKUP,
     DELETE,
     LATER_DELETE,
     LATER_READ,
@@ -395,7 +394,7 @@ class Probes:
     async def _insist(self, probe: Probe, request: Request | None = None, written: Reply | None = None) -> Reply | None:
         """Repeat a request until it is served. If it never is, report that and return None."""
         is_local = probe.level == "one" and not (isinstance(probe.kind, Read) and probe.kind.follows)
-        is_prompt = is_local and probe.kind is not BACKUP  # a backup waits for a snapshot, on a disk that may be slow
+        is_prompt = is_local and not probe.kind.is_slow
         patience_s = _ONE_S_MAX if is_prompt and self._cluster.has_virtual_time else PATIENCE_S
         until = self._loop.time() + patience_s
         failures = []

@@ -154,7 +154,7 @@ def test_a_later_read_of_a_client_names_its_write_at_a_dead_node():
 
 
 def test_a_backup_at_one_may_wait_for_a_slow_disk(monkeypatch):
-    monkeypatch.setattr(simulated, "_SYNCS_S", (0.1,))
+    monkeypatch.setattr(simulated, "_SYNCS_S", (0.2,))  # a put waits for one sync, and a snapshot for two
 
     assert observe(FOLLOWER_ALONE, rows=[BACKUP]).wrong == []
 
