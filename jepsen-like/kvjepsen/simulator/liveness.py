@@ -39,6 +39,8 @@ from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SIM_SEGMENT_BYTES, SimNode
 from kvstore.util.tasks import Tasks
 
+# This is stricter than the manual in one rare case, which is then reported. If a lagging node's own quorum read takes
+# more than 2.5 s and still succeeds, the node stays ready for up to 5.75 s after it sent that read.
 ADMIT_S: Final = 5.0
 SERVE_S: Final = 6.0
 

@@ -32,7 +32,7 @@ def measure(
 ) -> Sample:
     """Loads `node` with `put` or `get`, and counts the requests that it serves in `seconds` after the last handshake.
 
-    The keys must be preloaded. Raises NotAvailable.
+    For `get`, the keys must be preloaded. Raises NotAvailable.
     """
     method = workload.operation.upper()
     requests = wrk.write_key_requests(cluster.topology.directory, method, level)
