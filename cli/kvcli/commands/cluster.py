@@ -177,6 +177,8 @@ def env(directory: Path | None) -> None:
     document = Roster.of(local_cluster).apply_to(local_cluster.describe())
     variables = {"KV_CLUSTER_DIR": document["dir"], **local_cluster.environment}
     variables["KV_ENDPOINTS"] = ",".join(document["endpoints"])
+    if directory is None and folders.has_only_quickstart():
+        del variables["KV_CLUSTER_DIR"]  # it is only a guess, and `down --purge` would take it for the user's choice
 
     if redis_addresses := [node["redis"] for node in document["nodes"] if node.get("redis")]:
         variables["KV_REDIS_ENDPOINTS"] = ",".join(redis_addresses)

@@ -47,9 +47,16 @@ def test_default_is_the_quick_start_only_if_there_is_no_other(monkeypatch, clust
         make_local(name)
     monkeypatch.setenv("KV_CLUSTER_DIR", variable)
 
-    code, output = kv("cluster", "env", *arguments.split())
+    code, output = kv("-o", "json", "cluster", "env", *arguments.split())
     assert code == 0
-    assert output.splitlines()[0].rstrip("'").endswith(f"/{used}")
+    assert json.loads(output)["KV_ENDPOINTS"].split(",") == Topology.load(Path(used)).endpoints
+
+
+def test_env_does_not_pass_its_guess_on_to_a_purge():
+    make_local("kv-quickstart")
+
+    assert "KV_CLUSTER_DIR" not in kv("cluster", "env")[1]
+    assert "KV_CLUSTER_DIR" in kv("cluster", "env", "--dir", "kv-quickstart")[1]
 
 
 @pytest.mark.parametrize("arguments", ["", "--wait 60", "--nodes 3"])
