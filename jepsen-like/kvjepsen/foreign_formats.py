@@ -24,13 +24,16 @@ _PORCUPINE_FUNCTIONS: Final = {":get": "read", ":put": "write", ":append": "appe
 _EDN_START: Final = re.compile(r"\s*(;|[\[(]?\s*(\{|#[a-z]|$))")
 _COLUMNS: Final = r"(?P<process>[0-9]+|:\S+)\s+(?P<type>:\S+)\s+(?P<f>\S+)\s*(?P<rest>.*)"
 _TXT_LINE: Final = re.compile(rf"^\s*{_COLUMNS}")
-_LOG_LINE: Final = re.compile(rf"jepsen\.(?:util|print)(?::| -)?\s+{_COLUMNS}")
-# A line that begins like this is an operation, even if the rest of it is damaged.
+_LOGGER: Final = r"jepsen\.(?:util|print)(?::| -)?\s+"
+_LOG_LINE: Final = re.compile(_LOGGER + _COLUMNS)
+_TYPE_AND_FUNCTION: Final = rf"\s+:?(?:invoke|ok|fail|info)\s+(?:{'|'.join(_REGISTER_FUNCTIONS)})\b"
+# A line that begins like this is an operation, even if the rest of it is damaged. None: no layout is known yet.
 _OPERATION_STARTS: Final = {
-    _TXT_LINE: re.compile(r"^[0-9]+ *\t"),
-    _LOG_LINE: re.compile(r"jepsen\.(?:util|print)(?::| -)?\s+[0-9]+\s"),
+    None: re.compile(rf"(?:^|{_LOGGER})\S+{_TYPE_AND_FUNCTION}"),
+    _TXT_LINE: re.compile(rf"^(?:[0-9]+ *\t|\S+{_TYPE_AND_FUNCTION})"),
+    _LOG_LINE: re.compile(rf"{_LOGGER}(?:[0-9]+\s|\S+{_TYPE_AND_FUNCTION})"),
 }
-_JOINED_OPERATION: Final = re.compile(rf"[0-9]\s+(?:{'|'.join(_EVENTS)})\s+:")
+_JOINED_OPERATION: Final = re.compile(rf"[0-9]{_TYPE_AND_FUNCTION}|:nemesis\s+:info\s")
 
 
 class _Event(NamedTuple):
@@ -104,7 +107,7 @@ def _text_events(lines: Iterator[tuple[int, str]]) -> Iterator[_Event]:
             layout = _layout_of(text)
         match = layout and layout.search(text)
         if not match:
-            if layout and _OPERATION_STARTS[layout].search(text):
+            if _OPERATION_STARTS[layout].search(text):
                 raise ValueError("not a line of Jepsen's")  # its operation would count as unfinished
             continue
 

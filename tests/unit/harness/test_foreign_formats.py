@@ -208,16 +208,28 @@ def test_every_format_is_offered():
 
 
 @pytest.mark.parametrize("layout", ["jepsen.log", "console", "early log", "history.txt"])
-def test_damaged_operation_is_refused(tmp_path, layout):
-    events = [*succeeds(":write", "1"), ("1", ":invoke", ":read", "nil"), ("1", "ok", ":read", "7")]
+@pytest.mark.parametrize("position", [0, 3], ids=["first", "last"])
+@pytest.mark.parametrize("damaged", [("1", "ok", ":read", "7"), ("1x", ":ok", ":read", "7")], ids=["type", "process"])
+@pytest.mark.parametrize("separator", ["\t", "  "], ids=["tabs", "spaces"])
+def test_damaged_operation_is_refused(tmp_path, layout, position, damaged, separator):
+    events = [*succeeds(":write", "1"), ("1", ":invoke", ":read", "nil")]
+    events.insert(position, damaged)
 
     with pytest.raises(BadHistory, match="not a line of Jepsen's"):
-        read(tmp_path, LAYOUTS[layout](events))
+        read(tmp_path, LAYOUTS[layout](events).replace("\t", separator))
+
+
+@pytest.mark.parametrize("layout", ["jepsen.log", "console", "early log", "history.txt"])
+def test_value_of_the_nemesis_is_not_taken_for_an_operation(tmp_path, layout):
+    events = [*succeeds(":write", "1"), (":nemesis", ":info", ":start", "{:n1 :ok :n2 :ok}")]
+
+    assert read(tmp_path, LAYOUTS[layout](events))
 
 
 @pytest.mark.parametrize("layout", ["console", "early log", "history.txt"])
-def test_lines_that_have_lost_their_line_feed_are_refused(tmp_path, layout):
-    first, last = (LAYOUTS[layout](succeeds(":write", value)) for value in ("1", "2"))
+@pytest.mark.parametrize("following", [succeeds(":write", "2"), [(":nemesis", ":info", ":start", "nil")]])
+def test_lines_that_have_lost_their_line_feed_are_refused(tmp_path, layout, following):
+    first, last = map(LAYOUTS[layout], [succeeds(":write", "1"), following])
 
     with pytest.raises(BadHistory, match="it has two operations"):
         read(tmp_path, first.rstrip() + last)
