@@ -38,7 +38,7 @@ _COMMON_MEMBERS: Final = frozenset(
 _UNIX_SECONDS_BOUNDS: Final = (10**9, 10**11)  # other numbers are more likely a duration, or milliseconds
 _WORD: Final = re.compile("[A-Z]?[a-z][a-z0-9]*|[A-Z0-9]+(?![a-z])")  # of a name in snake_case or camelCase
 _EXPIRY_WORDS: Final = frozenset({"ttl", "expire", "expires", "expiry", "expiration", "expireat", "expiresat"})
-_UNSET: Final = ("", "0", "0.0", "-1", "False")
+_UNSET: Final = re.compile(r"|False|(0|-1)(\.0+)?")
 # What a store assigns to each write. It is not data, and starts again in the copy.
 _REVISION_MEMBERS: Final = frozenset({"create_revision", "mod_revision", "version", "stamp"})
 _CONSUL_MEMBERS: Final = frozenset({"Key", "Value", "Session", "CreateIndex", "ModifyIndex", "LockIndex"})
@@ -83,8 +83,7 @@ def parse_record(item: Any, form: str | None = None) -> Record:
     has_lease = bool(lease) and str(lease) != "0"
     ignored = _ignored_members(item, form or format_of(item), typed)
     for name in ignored:
-        is_decoded = name == "encoding" and item[name] == "base64" and "value_base64" in item
-        if not is_decoded and _changes_meaning(name, item[name], has_deadline=expires_at_ms is not None):
+        if _changes_meaning(item, name, has_deadline=expires_at_ms is not None):
             raise ValueError(f'"{name[:64]}" seems to give an expiry or encoding that is unknown: convert or remove it')
 
     return Record(
@@ -105,7 +104,7 @@ def _deadline_ms(item: dict[str, Any]) -> int | None:
 
 def _expiration_ms(item: dict[str, Any]) -> int | None:
     expiration = item.get("expiration")
-    if expiration is None or str(expiration) in _UNSET:
+    if expiration is None or _UNSET.fullmatch(str(expiration)):
         return None
     return whole_number("expiration", expiration, *_UNIX_SECONDS_BOUNDS) * 1_000
 
@@ -159,15 +158,19 @@ def _ignored_members(item: dict[str, Any], form: str, typed: bool) -> tuple[str,
     return tuple(sorted(names))
 
 
-def _changes_meaning(name: str, value: Any, *, has_deadline: bool) -> bool:
+def _changes_meaning(item: dict[str, Any], name: str, *, has_deadline: bool) -> bool:
     """Whether an unknown member seems to give the only expiry of its key, or to say that its value is encoded."""
-    if str(value) in _UNSET:
+    if _UNSET.fullmatch(str(item[name])):
         return False
+
+    value = str(item[name]).lower()
     words = [word.lower() for word in _WORD.findall(name)]
+    if (name, value) == ("encoding", "base64") and item.get("value_base64") is not None:
+        return False  # that member is decoded anyway
     if "encoding" in words:  # dumps of Redis also name its internal encodings, which do not matter
-        return str(value).lower() in ("base64", "base64url", "hex", "gzip")
+        return value in ("base64", "base64url", "hex", "gzip")
     if "base64" in words:  # text in such a member is other data
-        return str(value).lower() in ("true", "1")
+        return value in ("true", "yes", "1")
     return not (has_deadline or _EXPIRY_WORDS.isdisjoint(words))
 
 
@@ -204,7 +207,7 @@ def decode_item(item: Any, form: str | None = None) -> tuple[bytes, bytes]:
         names = ", ".join(list(item)[:_NAMES_SHOWN_MAX])
         raise ValueError(f'expected "key" and "value", found {names or "nothing"}')
     value = item.get("value")
-    if item.get("base64") is True and "value_base64" not in item:
+    if item.get("base64") is True and item.get("value_base64") is None:
         decoded = _decode(value)
         if decoded is None:
             raise ValueError('"base64" is true, but "value" is not base64')
