@@ -2,9 +2,10 @@
 
 import os
 import signal
+import sys
 from types import FrameType
 
-_IMPORT_RETRY_S = 0.01
+_RETRY_S = 0.01
 
 
 def exit_at_once() -> None:
@@ -18,15 +19,28 @@ def exit_at_once() -> None:
 
 
 def interrupt_on_sigterm() -> None:
-    """Make SIGTERM act like Ctrl-C, so that a command stops its child processes."""
+    """Make SIGTERM act like Ctrl-C, so that a command stops its child processes. Neither is lost in a finalizer."""
     signal.signal(signal.SIGTERM, _interrupt)
+    sys.unraisablehook = _on_unraisable
+
+
+def _on_unraisable(unraisable: "sys.UnraisableHookArgs") -> None:
+    """Python ignores an exception in a finalizer or in the callback of a weak reference."""
+    if unraisable.exc_type is KeyboardInterrupt:
+        _interrupt_soon()
+    else:
+        sys.__unraisablehook__(unraisable)
+
+
+def _interrupt_soon() -> None:
+    signal.signal(signal.SIGALRM, lambda *_: signal.raise_signal(signal.SIGTERM))
+    signal.setitimer(signal.ITIMER_REAL, _RETRY_S)
 
 
 def _interrupt(_number: int, frame: FrameType | None) -> None:
     if _is_importing(frame):
         # An import may swallow KeyboardInterrupt, or replace it with another exception.
-        signal.signal(signal.SIGALRM, lambda *_: signal.raise_signal(signal.SIGTERM))
-        signal.setitimer(signal.ITIMER_REAL, _IMPORT_RETRY_S)
+        _interrupt_soon()
         return
 
     # asyncio installs its own SIGINT handler, which cancels running tasks in order.

@@ -38,13 +38,10 @@ def deferred_gc() -> Iterator[None]:
     try:
         yield
     finally:
-        # Python ignores an exception in a finalizer, so Ctrl-C must wait until the collection is over.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
         gc.collect()
         gc.unfreeze()
         if was_enabled:
             gc.enable()
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 def _simulate_with_deferred_gc(seed: int, members: bool, mutant: str | None) -> Result:

@@ -58,3 +58,25 @@ except KeyboardInterrupt:
 """
     done = subprocess.run([sys.executable, "-c", program], env=environment(), cwd=tmp_path, capture_output=True)
     assert (done.stdout.split(), done.stderr) == ([b"imported", b"interrupted"], b"")
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_signal_during_a_finalizer_still_interrupts_a_command(tmp_path: Path, number: signal.Signals) -> None:
+    program = f"""
+import signal, time
+from kvcli.process import stop_signals
+
+class Garbage:
+    def __del__(self):
+        signal.raise_signal({number})
+
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
+stop_signals.interrupt_on_sigterm()
+try:
+    Garbage()
+    time.sleep({PATIENCE_S})
+except KeyboardInterrupt:
+    print("interrupted")
+"""
+    done = subprocess.run([sys.executable, "-c", program], env=environment(), cwd=tmp_path, capture_output=True)
+    assert (done.stdout.split(), done.stderr) == ([b"interrupted"], b"")

@@ -447,23 +447,6 @@ def test_receipt_query_is_retried_until_its_node_is_reachable() -> None:
     cluster.close()
 
 
-def test_keyboard_interrupt_is_not_lost_in_a_finalizer():
-    class Garbage:
-        def __del__(self):
-            signal.raise_signal(signal.SIGINT)
-
-    def leave_a_cycle():
-        garbage = Garbage()
-        garbage.cycle = garbage
-
-    previous = signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
-    try:
-        with pytest.raises(KeyboardInterrupt), deferred_gc():
-            leave_a_cycle()
-    finally:
-        signal.signal(signal.SIGINT, previous)
-
-
 def test_keyboard_interrupt_is_not_a_node_failure():
     cluster = SimCluster(("n1", "n2", "n3"), seed=1)
 
