@@ -170,9 +170,8 @@ class Etcdctl:
         if match := re.search(r"lease ([0-9a-f]{16}) granted", output):
             self._lease = match[1]
         output = output.replace(self._lease, "LEASE")
-        output = re.sub(
-            r'((?:cluster_id|member_id|raft_term|ClusterID|MemberID|RaftTerm)" ?: ?|took = )[\d.]+', r"\1N", output
-        )
+        output = re.sub(r'((?:cluster_id|member_id|raft_term|ClusterID|MemberID|RaftTerm)" ?: ?)\d+', r"\1N", output)
+        output = re.sub(r"took = [\d.]+[µm]?s", "took = DURATION", output)
         output = re.sub(r"remaining\(\d+s\)", "remaining", output)
         output = re.sub(r"127\.0\.0\.1:\d+", "ADDRESS", output)
         output = re.sub(r"\b[0-9a-f]{15,16}\b", "ID", output)
