@@ -22,18 +22,21 @@ _REGISTER_FUNCTIONS: Final = (":read", ":write", ":cas", ":delete")
 _PORCUPINE_FUNCTIONS: Final = {":get": "read", ":put": "write", ":append": "append"}
 
 _EDN_START: Final = re.compile(r"\s*(;|[\[(]?\s*(\{|#[a-z]|$))")
-_COLUMNS: Final = r"(?P<process>[0-9]+|:\S+)\s+(?P<type>:\S+)\s+(?P<f>\S+)\s*(?P<rest>.*)"
+_TYPE: Final = "(?:invoke|ok|fail|info)"
+_NAMED_PROCESS: Final = rf":[a-z]\S*(?=\s+:{_TYPE}\s)"  # such as :nemesis
+_COLUMNS: Final = rf"(?P<process>[0-9]+|{_NAMED_PROCESS})\s+(?P<type>:\S+)\s+(?P<f>\S+)\s*(?P<rest>.*)"
 _TXT_LINE: Final = re.compile(rf"^\s*{_COLUMNS}")
 _LOGGER: Final = r"jepsen\.(?:util|print)(?::| -)?\s+"
 _LOG_LINE: Final = re.compile(_LOGGER + _COLUMNS)
-_TYPE_AND_FUNCTION: Final = rf"\s+:?(?:invoke|ok|fail|info)\s+(?:{'|'.join(_REGISTER_FUNCTIONS)})\b"
+_FUNCTION: Final = rf"(?:{'|'.join(_REGISTER_FUNCTIONS)})(?!\S)"
+_DAMAGED_COLUMNS: Final = rf"(?:\S*\s+)?:?{_TYPE}\s+{_FUNCTION}"
 # A line that begins like this is an operation, even if the rest of it is damaged. None: no layout is known yet.
 _OPERATION_STARTS: Final = {
-    None: re.compile(rf"(?:^|{_LOGGER})\S+{_TYPE_AND_FUNCTION}"),
-    _TXT_LINE: re.compile(rf"^(?:[0-9]+ *\t|\S+{_TYPE_AND_FUNCTION})"),
-    _LOG_LINE: re.compile(rf"{_LOGGER}(?:[0-9]+\s|\S+{_TYPE_AND_FUNCTION})"),
+    None: re.compile(rf"(?:^|{_LOGGER}){_DAMAGED_COLUMNS}"),
+    _TXT_LINE: re.compile(rf"^(?:[0-9]+ *\t|{_DAMAGED_COLUMNS})"),
+    _LOG_LINE: re.compile(rf"{_LOGGER}(?:[0-9]+\s|{_DAMAGED_COLUMNS})"),
 }
-_JOINED_OPERATION: Final = re.compile(rf"[0-9]{_TYPE_AND_FUNCTION}|:nemesis\s+:info\s")
+_JOINED_OPERATION: Final = re.compile(rf"[0-9]\s+:{_TYPE}\s+{_FUNCTION}|:nemesis\s+:info\s")
 
 
 class _Event(NamedTuple):

@@ -209,19 +209,20 @@ def test_every_format_is_offered():
 
 @pytest.mark.parametrize("layout", ["jepsen.log", "console", "early log", "history.txt"])
 @pytest.mark.parametrize("position", [0, 3], ids=["first", "last"])
-@pytest.mark.parametrize("damaged", [("1", "ok", ":read", "7"), ("1x", ":ok", ":read", "7")], ids=["type", "process"])
+@pytest.mark.parametrize("damaged", [("1", "ok"), ("1x", ":ok"), (":1", ":ok"), ("", ":ok")], ids=" ".join)
 @pytest.mark.parametrize("separator", ["\t", "  "], ids=["tabs", "spaces"])
 def test_damaged_operation_is_refused(tmp_path, layout, position, damaged, separator):
     events = [*succeeds(":write", "1"), ("1", ":invoke", ":read", "nil")]
-    events.insert(position, damaged)
+    events.insert(position, (*damaged, ":read", "7"))
 
     with pytest.raises(BadHistory, match="not a line of Jepsen's"):
         read(tmp_path, LAYOUTS[layout](events).replace("\t", separator))
 
 
 @pytest.mark.parametrize("layout", ["jepsen.log", "console", "early log", "history.txt"])
-def test_value_of_the_nemesis_is_not_taken_for_an_operation(tmp_path, layout):
-    events = [*succeeds(":write", "1"), (":nemesis", ":info", ":start", "{:n1 :ok :n2 :ok}")]
+@pytest.mark.parametrize("value", ["{:n1 :ok :n2 :ok}", "{:n1 :ok :read-only true}", '"n1 fail :write"'])
+def test_value_of_the_nemesis_is_not_taken_for_an_operation(tmp_path, layout, value):
+    events = [*succeeds(":write", "1"), (":nemesis", ":info", ":start", value)]
 
     assert read(tmp_path, LAYOUTS[layout](events))
 
