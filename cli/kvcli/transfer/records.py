@@ -38,7 +38,7 @@ _COMMON_MEMBERS: Final = frozenset(
 _UNIX_SECONDS_BOUNDS: Final = (10**9, 10**11)  # other numbers are more likely a duration, or milliseconds
 _WORD: Final = re.compile("[A-Z]?[a-z][a-z0-9]*|[A-Z0-9]+(?![a-z])")  # of a name in snake_case or camelCase
 _EXPIRY_WORDS: Final = frozenset({"ttl", "expire", "expires", "expiry", "expiration", "expireat", "expiresat"})
-_UNSET: Final = re.compile(r"|False|(0|-1)(\.0+)?")
+_UNSET: Final = re.compile(r"|[Ff]alse|(0|-1)(\.0+)?")
 # What a store assigns to each write. It is not data, and starts again in the copy.
 _REVISION_MEMBERS: Final = frozenset({"create_revision", "mod_revision", "version", "stamp"})
 _CONSUL_MEMBERS: Final = frozenset({"Key", "Value", "Session", "CreateIndex", "ModifyIndex", "LockIndex"})
@@ -110,7 +110,7 @@ def _expiration_ms(item: dict[str, Any]) -> int | None:
 
 
 def _deadline_of_ttl_ms(item: dict[str, Any]) -> int | None:
-    ttl_members = [name for name in _TTL_MEMBERS if item.get(name) is not None]
+    ttl_members = [name for name in _TTL_MEMBERS if item.get(name) not in (None, "") and item[name] is not False]
     if len(ttl_members) > 1 and ttl_members[1] != "expiration_ttl":  # earlier releases ignored that one
         raise ValueError(f'give "{ttl_members[0]}" or "{ttl_members[1]}", but not both')
 
