@@ -247,6 +247,9 @@ class Roster:
         if lost and self.has_lost_majority:
             advise(error, "no majority has its data; to recover the rest, see docs/runbooks/majority-lost.md")
             return advise(error, f"to start over instead: {cluster_command(directory, 'down', '--purge')}")
+        if removed and not self.members:  # a node joins only through another one of its directory
+            purge = cluster_command(directory, "down", "--purge")
+            return advise(error, f"all members run outside this directory; to delete it: {purge}")
         for name in lost:
             text = f"let {name} join again, giving up any writes at level one that only it held"
             advise(error, text, cluster_command(directory, "add", name))

@@ -166,9 +166,9 @@ def up(
 def env(directory: Path | None) -> None:
     """Print the variables that connect a shell to the cluster: eval "$(kv cluster env)".
 
-    They are KV_CLUSTER_DIR and KV_ENDPOINTS; with TLS, also KV_CACERT, KV_CERT and KV_KEY; with --redis or --etcd, also
-    KV_REDIS_ENDPOINTS, KV_ETCD_ENDPOINTS and those of etcdctl. They are JSON only with -o json, not with KV_OUTPUT.
-    Those of kv that remain from another local cluster are set to the empty string.
+    They are KV_ENDPOINTS, and KV_CLUSTER_DIR unless kv-quickstart was guessed; with TLS, also KV_CACERT, KV_CERT and
+    KV_KEY; with --redis or --etcd, also KV_REDIS_ENDPOINTS, KV_ETCD_ENDPOINTS and those of etcdctl. They are JSON only
+    with -o json, not with KV_OUTPUT. Those of kv that remain from another local cluster are set to the empty string.
     """
     from kvcli.connection.leftovers import leftover_variables
     from kvcluster.roster import Roster

@@ -5,6 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvcluster import startup
+from kvcluster.advice import advice_of
 from kvcluster.faults import cut_pairs, parse_groups
 from kvcluster.roster import Roster
 from kvcluster.supervisor import NotReady
@@ -44,8 +45,11 @@ def test_directory_whose_nodes_were_all_removed_says_so_and_keeps_its_endpoints(
     topology = Topology.create(tmp_path, 1)
     removed = Roster(topology, {"n1": "running"}, {"n1": "was removed from the cluster"}, {}, frozenset())
 
-    with pytest.raises(NotReady, match="not a member of the cluster: n1"):
+    with pytest.raises(NotReady, match="not a member of the cluster: n1") as refusal:
         startup.up(cluster_with(monkeypatch, topology, removed, removed), timeout_s=600)
+
+    (advice,) = advice_of(refusal.value)
+    assert ("down --purge" in advice.text, advice.commands) == (True, ())
 
     description = {"endpoints": [topology.node("n1").http], "nodes": [{"name": "n1"}]}
     assert removed.apply_to(description)["endpoints"] == description["endpoints"]
