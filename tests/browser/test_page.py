@@ -10,7 +10,6 @@ import redis
 from kvcluster.supervisor import Cluster
 from kvstore import availability
 from kvstore.client import Client, KeyPart
-from tests.support import commands
 from tests.support.web_page import AXE, VIEWS, MonitoredPage, accessibility_violations, button, levels_shown, pick
 
 
@@ -603,7 +602,7 @@ def test_overview_shows_down_members_and_loss_of_its_own_node(page: MonitoredPag
     ]
 
     remove, add = card.locator("code").all_inner_texts()
-    assert remove in commands.kv("doctor", "--endpoints", cluster.endpoints[0]).stdout
+    assert remove == f"kv member remove {follower} --force"
     assert add.startswith(f"kv member add {follower} 127.0.0.1:")
 
     page.go("odds")
