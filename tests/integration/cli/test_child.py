@@ -89,6 +89,7 @@ async def test_command_may_handle_signals_itself() -> None:
     assert await run("sh", "-c", script) == 3
 
 
+@pytest.mark.usefixtures("no_child_stalls")
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGHUP, 128 + signal.SIGHUP), (signal.SIGCONT, 3)])
 async def test_stopped_command_receives_forwarded_signals(
     number: int, code: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -69,6 +69,7 @@ async def test_report_arrives_while_the_event_loop_computes_also_from_a_second_c
                 assert b.events.count("lost") == 0
 
 
+@pytest.mark.usefixtures("no_child_stalls")
 @pytest.mark.long
 async def test_frozen_child_is_replaced():
     async with connected_pair() as (a, _):
@@ -132,6 +133,7 @@ async def test_connection_of_a_reporter_is_closed(cause):
         await raw.close()
 
 
+@pytest.mark.usefixtures("no_child_stalls")
 def test_computing_process_is_busy_until_it_ticks_freezes_or_ends():
     with subprocess.Popen([sys.executable, "-S", "-c", "while True: pass"]) as process:
         try:

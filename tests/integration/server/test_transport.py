@@ -132,6 +132,7 @@ async def test_unreachable_peer_is_redialed_until_it_is_up() -> None:
         async with started(b):
             b.transport.add_peer("a", a.address)
             await a.events.until("connected", "b")
+            await b.events.until("connected", "a")  # or its hello could arrive after that of its next start
         await a.events.until("disconnected", "b")
 
         restarted = Node("b", listen=address, peers={"a": a.address}, incarnation=2)

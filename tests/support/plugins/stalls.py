@@ -131,6 +131,12 @@ def delay_children(patch: pytest.MonkeyPatch, delays: Delays) -> None:
     wrap(patch, ForkServer, "start", fork)
 
 
+@pytest.fixture
+def no_child_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For a test that stops a child itself. The SIGCONT that ends a delay would resume that child."""
+    monkeypatch.setitem(globals(), "kill", lambda *_: None)
+
+
 def delay_asyncio_sockets(patch: pytest.MonkeyPatch, delays: Delays) -> None:
     def resume(transport):
         if transport.is_reading():

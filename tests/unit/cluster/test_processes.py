@@ -41,6 +41,7 @@ def identify(child: subprocess.Popen[bytes]) -> Process:
     return process
 
 
+@pytest.mark.usefixtures("no_child_stalls")
 def test_process_state_follows_pause_and_resume(child: subprocess.Popen[bytes]) -> None:
     process = identify(child)
     assert processes.state(process) == "running"
