@@ -101,6 +101,7 @@ def test_changed_members_survive_down_and_up(start, monkeypatch, features):
     assert not shell.directory.exists()
 
 
+@pytest.mark.usefixtures("no_child_stalls")  # `up` would rightly count the delayed node as paused
 def test_single_nodes_start_without_a_majority(start):
     shell = start(3)
     shell.run("down n1 n2")

@@ -104,17 +104,21 @@ def delay_syncs(patch: pytest.MonkeyPatch, delays: Delays) -> None:
             wrap(patch, os, name, sync)
 
 
-def delay_children(patch: pytest.MonkeyPatch, delays: Delays) -> None:
-    def resume(pid, seconds):
+def stop_child(pid: int, seconds: float) -> None:
+    def resume():
         sleep(seconds)
         with suppress(OSError):
             kill(pid, signal.SIGCONT)
 
+    with suppress(OSError):
+        kill(pid, signal.SIGSTOP)
+        _thread.start_new_thread(resume, ())  # tests that count threads do not see this one
+
+
+def delay_children(patch: pytest.MonkeyPatch, delays: Delays) -> None:
     def hold(pid):
         if seconds := delays.draw_s():
-            with suppress(OSError):
-                kill(pid, signal.SIGSTOP)
-                _thread.start_new_thread(resume, (pid, seconds))  # tests that count threads do not see this one
+            stop_child(pid, seconds)
         else:
             delays.pause()
 
@@ -133,8 +137,8 @@ def delay_children(patch: pytest.MonkeyPatch, delays: Delays) -> None:
 
 @pytest.fixture
 def no_child_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For a test that stops a child itself. The SIGCONT that ends a delay would resume that child."""
-    monkeypatch.setitem(globals(), "kill", lambda *_: None)
+    """For a test to which it matters whether a child is stopped. A delay stops it, and later resumes it."""
+    monkeypatch.setitem(globals(), "stop_child", lambda *_: None)
 
 
 def delay_asyncio_sockets(patch: pytest.MonkeyPatch, delays: Delays) -> None:
