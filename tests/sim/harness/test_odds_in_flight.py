@@ -87,12 +87,13 @@ def test_failures_during_a_slow_election_are_only_counted(monkeypatch):
 
 
 @pytest.mark.long
-def test_the_command_reports_the_count_and_names_its_report(tmp_path):
+def test_the_command_names_its_report_which_has_the_count(tmp_path):
     arguments = ["chaos", "odds", "--simulate", "--nodes", "3", "--jobs", "1", "--out", str(tmp_path)]
     done = CliRunner().invoke(cli, arguments, standalone_mode=False)
 
     count = InFlightCount(**json.loads((tmp_path / "odds.json").read_text())["in_flight"])
     assert count.writes >= 6 * 8
-    assert describe(count) in done.stderr
+    assert count.failed == 0
+    assert "In flight" not in done.output  # the terminal shows only failures
     assert describe(count) in (tmp_path / "odds.html").read_text()
     assert f"the report is in {tmp_path}/odds.html" in done.stderr
