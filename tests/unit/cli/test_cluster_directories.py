@@ -42,7 +42,7 @@ def make_hosts(name):
         pytest.param("kv-quickstart demo", "demo", "", "demo", id="variable"),
     ],
 )
-def test_default_is_the_quick_start_only_if_there_is_no_other(monkeypatch, clusters, variable, arguments, used):
+def test_default_is_the_quick_start_only_if_there_is_no_other(monkeypatch, capsys, clusters, variable, arguments, used):
     for name in clusters.split():
         make_local(name)
     monkeypatch.setenv("KV_CLUSTER_DIR", variable)
@@ -50,6 +50,7 @@ def test_default_is_the_quick_start_only_if_there_is_no_other(monkeypatch, clust
     code, output = kv("-o", "json", "cluster", "env", *arguments.split())
     assert code == 0
     assert json.loads(output)["KV_ENDPOINTS"].split(",") == Topology.load(Path(used)).endpoints
+    assert ("using the cluster in" in capsys.readouterr().err) == (used == "kv-quickstart")
 
 
 def test_env_does_not_pass_its_guess_on_to_a_purge():
@@ -66,6 +67,8 @@ def test_script_with_a_cluster_of_its_own_spares_the_quick_start(monkeypatch, ca
 
     assert kv("cluster", "up", *arguments.split())[0] == 0
     assert "add --dir kv-quickstart" in capsys.readouterr().err
+    assert kv("cluster", "up")[0] == 0
+    assert "second cluster" not in capsys.readouterr().err
 
     monkeypatch.setenv("KV_CLUSTER_DIR", json.loads(kv("-o", "json", "cluster", "env")[1])["KV_CLUSTER_DIR"])
     assert kv("cluster", "down", "--purge")[0] == 0
