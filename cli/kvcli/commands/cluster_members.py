@@ -104,7 +104,9 @@ def remove(name: str, force: bool, directory: Path | None) -> None:
     is_external = name not in cluster.topology.names
     lost_writes = members.remove(cluster, _connector(cluster), name, force=force)
 
-    message = f"removed {name}; stop its process yourself" if is_external else f"removed {name}, and deleted its data"
+    # The message names the cluster, since KV_ENDPOINTS may point to another that has a member of this name.
+    message = f"removed {name} from the local cluster in {local_directory}"
+    message += "; stop its process yourself" if is_external else ", and deleted its data"
     if lost_writes is None:
         message += "; any acknowledged writes at level one that only it held are lost"
     elif lost_writes:

@@ -196,7 +196,9 @@ def test_removal_of_the_leader_reports_lost_writes(monkeypatch, capsys, lost_wri
     document = json.loads(kv("cluster", "remove", "leader", "--force", "-o", "json")[1])
 
     assert (document["name"], document["lost_writes"]) == ("n2", lost_writes)
-    assert capsys.readouterr().err.splitlines()[0].endswith(ending)
+    message = capsys.readouterr().err.splitlines()[0]
+    assert "removed n2 from the local cluster in kv-cluster" in message
+    assert message.endswith(ending)
 
 
 @pytest.mark.parametrize(("ca", "used"), [("kv-cluster/tls/ca.pem", "root.pem"), ("other.pem", "client-admin.pem")])
