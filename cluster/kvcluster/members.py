@@ -97,7 +97,7 @@ def _refuse_link_proxies(topology: Topology) -> None:
 def _require_majority(cluster: Cluster, name: str | None) -> Roster:
     """The roster. Raises NotReady if the change of the member `name` cannot be committed."""
     roster = Roster.of(cluster)
-    if not roster.has_majority:
+    if roster.members and not roster.has_majority:
         problem = f"there is {roster.describe_majority()}"
     elif not _endpoints(roster, without=None):
         problem = "no node of this directory reaches a majority"

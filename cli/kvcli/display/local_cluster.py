@@ -41,6 +41,8 @@ def print_differences(roster: "Roster", directory: Path) -> None:
     """Say where the members differ from the nodes of the directory."""
     for name in roster.removed:
         output.message(f"{name} is not a member of the cluster")
+        if not roster.members:
+            continue  # `add` and `remove` need a member in the directory
         output.continued(f"to add it: {cluster_command(directory, 'add', name)}")
         if not roster.topology.links:
             output.continued(f"to delete it: {cluster_command(directory, 'remove', name)}")

@@ -4,7 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvcluster import startup
+from kvcli.display.local_cluster import print_differences
+from kvcluster import members, startup
 from kvcluster.advice import advice_of
 from kvcluster.faults import cut_pairs, parse_groups
 from kvcluster.roster import Roster
@@ -20,8 +21,8 @@ def cluster_with(monkeypatch, topology, *rosters):
 
 
 def partitioned(topology, groups, leader):
-    members = [{"name": name, "voter": True, "reachable": True} for name in topology.names]
-    view = {"node": leader, "leader": leader, "term": 1, "commit_index": 5, "members": members}
+    entries = [{"name": name, "voter": True, "reachable": True} for name in topology.names]
+    view = {"node": leader, "leader": leader, "term": 1, "commit_index": 5, "members": entries}
     running = dict.fromkeys(topology.names, "running")
     return Roster(topology, running, {}, {leader: view}, frozenset(cut_pairs(parse_groups(groups))))
 
@@ -53,3 +54,14 @@ def test_directory_whose_nodes_were_all_removed_says_so_and_keeps_its_endpoints(
 
     description = {"endpoints": [topology.node("n1").http], "nodes": [{"name": "n1"}]}
     assert removed.apply_to(description)["endpoints"] == description["endpoints"]
+
+
+def test_no_join_is_advised_once_all_nodes_were_removed(monkeypatch, capsys, tmp_path):
+    topology = Topology.create(tmp_path, 1)
+    removed = Roster(topology, {"n1": "running"}, {"n1": "was removed from the cluster"}, {}, frozenset())
+
+    print_differences(removed, tmp_path)
+    assert capsys.readouterr().err == "kv: n1 is not a member of the cluster\n"
+
+    with pytest.raises(NotReady, match="no node of this directory reaches a majority"):
+        members.add(cluster_with(monkeypatch, topology, removed), Mock(), "n1", timeout_s=600)
