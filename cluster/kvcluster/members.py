@@ -97,6 +97,7 @@ def _refuse_link_proxies(topology: Topology) -> None:
 def _require_majority(cluster: Cluster, name: str | None) -> Roster:
     """The roster. Raises NotReady if the change of the member `name` cannot be committed."""
     roster = Roster.of(cluster)
+    # If all nodes of the directory were removed, the voters are unknown, so they cannot be counted.
     if roster.members and not roster.has_majority:
         problem = f"there is {roster.describe_majority()}"
     elif not _endpoints(roster, without=None):

@@ -137,7 +137,7 @@ def delay_children(patch: pytest.MonkeyPatch, delays: Delays) -> None:
 
 @pytest.fixture
 def no_child_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For a test to which it matters whether a child is stopped. A delay stops it, and later resumes it."""
+    """Keep `--stalls` from pausing this test's child processes. Use it if the test checks whether one is paused."""
     monkeypatch.setitem(globals(), "stop_child", lambda *_: None)
 
 
