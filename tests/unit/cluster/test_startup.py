@@ -27,6 +27,10 @@ def partitioned(topology, groups, leader):
     return Roster(topology, running, {}, {leader: view}, frozenset(cut_pairs(parse_groups(groups))))
 
 
+def only_node_removed(topology):
+    return Roster(topology, {"n1": "running"}, {"n1": "was removed from the cluster"}, {}, frozenset())
+
+
 def test_node_without_a_link_to_the_leader_is_awaited_until_the_handover(monkeypatch, tmp_path):
     topology = Topology.create(tmp_path, 3)
     before, after = (partitioned(topology, "n1|n2", leader) for leader in ("n1", "n3"))
@@ -44,7 +48,7 @@ def test_node_in_a_minority_is_not_awaited(monkeypatch, tmp_path):
 
 def test_directory_whose_nodes_were_all_removed_says_so_and_keeps_its_endpoints(monkeypatch, tmp_path):
     topology = Topology.create(tmp_path, 1)
-    removed = Roster(topology, {"n1": "running"}, {"n1": "was removed from the cluster"}, {}, frozenset())
+    removed = only_node_removed(topology)
 
     with pytest.raises(NotReady, match="not a member of the cluster: n1") as refusal:
         startup.up(cluster_with(monkeypatch, topology, removed, removed), timeout_s=600)
@@ -58,7 +62,7 @@ def test_directory_whose_nodes_were_all_removed_says_so_and_keeps_its_endpoints(
 
 def test_no_join_is_advised_once_all_nodes_were_removed(monkeypatch, capsys, tmp_path):
     topology = Topology.create(tmp_path, 1)
-    removed = Roster(topology, {"n1": "running"}, {"n1": "was removed from the cluster"}, {}, frozenset())
+    removed = only_node_removed(topology)
 
     print_differences(removed, tmp_path)
     assert capsys.readouterr().err == "kv: n1 is not a member of the cluster\n"
