@@ -8,11 +8,12 @@ r"""Files of environment variables (`.env`), as shells, containers, honcho and p
 Carriage returns between quotes are kept, as in a shell, if the assignment ends with a bare line feed. Otherwise the
 file was saved with other line ends, and they become line feeds.
 
-Nothing is expanded. No message quotes a line, since it may hold a secret.
+Nothing is expanded, so a value that other readers would expand is refused. No message quotes a line, since it may hold
+a secret.
 """
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -28,17 +29,17 @@ _COMMENT: Final = re.compile(r"[ \t]#")
 _QUOTED: Final = {"'": re.compile(r"[^']*"), '"': re.compile(r'(?:[^"\\]|\\.)*+')}
 _ESCAPE: Final = re.compile(r"\\(.)", re.DOTALL)
 _ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", '"': '"', "\\": "\\", "$": "$", "`": "`"}
-_EXPANSION: Final = re.compile(r"\$[A-Za-z_{(]|`")
+_SHELL_EXPANSION: Final = re.compile(r"\$[A-Za-z_{(]|`")
+_BRACED_EXPANSION: Final = re.compile(r"\$\{")
 _PLAIN: Final = re.compile(r"[\w@%+=:,./-]*", re.ASCII)
 
 
 class Variable(NamedTuple):
-    """An assignment that starts on `line`. `warning` says why the value may not be the intended one."""
+    """An assignment that starts on `line`."""
 
     line: int
     name: str
     value: str
-    warning: str = ""
 
 
 class EnvSyntaxError(ValueError):
@@ -53,10 +54,14 @@ class Parser:
     """Parses a file line by line, so that it can be streamed.
 
     With `join_lines`, a backslash at the end of a line within double quotes joins it to the next, as in a shell.
-    Otherwise both are kept, as in python-dotenv.
+    Otherwise both are kept, as in python-dotenv. With `bare_dollars`, `$NAME`, `$(` and backticks are text, as they
+    are there too, and only `${` is refused.
     """
 
-    def __init__(self, *, join_lines: bool = False, value_chars_max: int | None = None) -> None:
+    def __init__(
+        self, *, join_lines: bool = False, bare_dollars: bool = False, value_chars_max: int | None = None
+    ) -> None:
+        self._expansion = _BRACED_EXPANSION if bare_dollars else _SHELL_EXPANSION
         self._escapes = _ESCAPES | {"\n": ""} if join_lines else _ESCAPES
         self._value_chars_max = value_chars_max
 
@@ -79,7 +84,7 @@ class Parser:
             raise EnvSyntaxError(number, "expected NAME=VALUE, or a comment that begins with #")
         name, quote = assignment.groups()
         if quote is None:
-            return _unquoted_variable(number, name, line)
+            return Variable(number, name, self._unquoted(number, line))
 
         self._line = number
         self._name = name
@@ -114,25 +119,31 @@ class Parser:
 
         if quote == "'":
             return Variable(self._line, self._name, raw)
+        self._refuse_expansion(self._line, _ESCAPE.sub(" ", raw))  # an escaped dollar sign is text
         value = _ESCAPE.sub(lambda escape: self._escapes.get(escape[1], escape[0]), raw)
-        return Variable(self._line, self._name, value, _expansion_warning(_ESCAPE.sub("", raw)))
+        return Variable(self._line, self._name, value)
+
+    def _unquoted(self, number: int, line: str) -> str:
+        """The value of an assignment without quotes."""
+        _, _, rest = line.partition("=")
+        value = _COMMENT.split(rest, maxsplit=1)[0].strip()
+        if value.startswith(TYPOGRAPHIC_QUOTES):
+            raise EnvSyntaxError(
+                number, "the value has typographic quotes: write \" or ' instead, or around them to keep them"
+            )
+        self._refuse_expansion(number, value)
+        return value
+
+    def _refuse_expansion(self, number: int, text: str) -> None:
+        if self._expansion.search(text):
+            raise EnvSyntaxError(
+                number, "variables and commands are not expanded: write the value out, or use single quotes to keep it"
+            )
 
 
-def _unquoted_variable(number: int, name: str, line: str) -> Variable:
-    _, _, rest = line.partition("=")
-    value = _COMMENT.split(rest, maxsplit=1)[0].strip()
-    if value.startswith(TYPOGRAPHIC_QUOTES):
-        return Variable(number, name, value, "its typographic quotes are part of the value; write \" or ' instead")
-    return Variable(number, name, value, _expansion_warning(value))
-
-
-def _expansion_warning(text: str) -> str:
-    return "$ and ` are not expanded; single quotes silence this warning" if _EXPANSION.search(text) else ""
-
-
-def parse(text: str, origin: str, warn: Callable[[str], object] | None = None) -> dict[str, str]:
+def parse(text: str, origin: str, *, bare_dollars: bool = False) -> dict[str, str]:
     """The variables of a whole file; `origin` names it in messages. Raises BadRequest."""
-    parser = Parser()
+    parser = Parser(bare_dollars=bare_dollars)
     variables = {}
     parts = LINE_END.split(text)  # lines alternate with their ends
     lines_and_ends = zip(parts[::2], [*parts[1::2], ""], strict=True)
@@ -140,18 +151,16 @@ def parse(text: str, origin: str, warn: Callable[[str], object] | None = None) -
         for number, (line, end) in enumerate(lines_and_ends, 1):
             if variable := parser.feed(number, line, end):
                 variables[variable.name] = variable.value
-                if variable.warning and warn:
-                    warn(f"{origin}, line {variable.line}: {variable.warning}")
         parser.close()
     except EnvSyntaxError as error:
         raise BadRequest(f"{origin}, line {error.line}: {error}") from None
     return variables
 
 
-def read(path: Path, warn: Callable[[str], object] | None = None) -> dict[str, str]:
+def read(path: Path, *, bare_dollars: bool = False) -> dict[str, str]:
     """The variables of the file at `path`. Raises BadRequest, OSError."""
     try:
-        return parse(read_text(path, keep_line_ends=True), str(path), warn)
+        return parse(read_text(path, keep_line_ends=True), str(path), bare_dollars=bare_dollars)
     except NotText as error:
         raise BadRequest(f"{path}: {error}") from None
 

@@ -79,9 +79,9 @@ def _read_env_file(name: str, path: str) -> "dict[str, Value]":
     from kvstore.util import env_files
 
     if path == "-":
-        variables = env_files.parse(sys.stdin.read(), "standard input", output.warn)
+        variables = env_files.parse(sys.stdin.read(), "standard input")
     else:
-        variables = env_files.read(Path(path), output.warn)
+        variables = env_files.read(Path(path))
     if variables.pop("PORT", None) is not None:
         output.warn("PORT is left out: each instance gets its own")
 

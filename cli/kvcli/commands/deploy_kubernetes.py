@@ -137,7 +137,7 @@ def _source(
     from kvfleet.kubernetes.manifest import unmapped_fields
     from kvstore.util import env_files
 
-    variables = None if secrets is None else env_files.read(Path(secrets), output.warn)
+    variables = None if secrets is None else env_files.read(Path(secrets))
     if path is not None:
         name, workload = _from_file(path, name, image)
     elif name is not None:

@@ -202,7 +202,8 @@ def _procfile_services(path: str) -> dict[str, LocalService]:
     """The services of a Procfile. Raises OSError, BadRequest."""
     directory = os.path.dirname(os.path.abspath(path))
     env_file = Path(directory, ".env")
-    env = env_files.read(env_file) if env_file.is_file() else {}
+    # The file is read at every start, so a password such as pa$word, which honcho takes as text, must not stop it.
+    env = env_files.read(env_file, bare_dollars=True) if env_file.is_file() else {}
     first_port = env.pop("PORT", "")
 
     services: dict[str, LocalService] = {}

@@ -401,20 +401,14 @@ async def test_line_ends_of_other_systems_are_not_part_of_a_value(end: str) -> N
 
 
 @pytest.mark.parametrize(
-    ("value", "warning"),
-    [("http://$HOST/x", "not expanded"), ("`date`", "not expanded"), ("\u201c1\u201d", "typographic quotes")],
+    ("value", "problem"), [("http://${HOST}/x", "not expanded"), ("\u201c1\u201d", "typographic quotes")]
 )
-async def test_import_and_config_keep_an_ambiguous_value_and_warn(value, warning, capfd) -> None:
-    text = f"a.b=1\nURL={value}\n"
-    warnings = []
+async def test_an_ambiguous_variable_is_refused_until_it_is_in_single_quotes(value, problem) -> None:
+    values, (refusal,) = await read(f"a.b=1\nURL={value}\n")
 
-    assert await read(text) == ({b"a.b": b"1", b"URL": value.encode()}, [])
-    assert env_files.parse(text, "f", warnings.append) == {"a.b": "1", "URL": value}
-
-    for message in (capfd.readouterr().err, *warnings):
-        assert "2: " in message
-        assert warning in message
-    assert len(warnings) == 1
+    assert b"URL" not in values
+    assert re.search(f"2: .*{problem}", refusal)
+    assert await read(f"URL='{value}'\n") == ({b"URL": value.encode()}, [])
 
 
 class TestNdjson:

@@ -2,6 +2,8 @@
 
 import pytest
 
+from kvfleet.agent.settings import services_from_commands
+from kvfleet.errors import InvalidSettings
 from kvstore.errors import BadRequest
 from kvstore.util.env_files import parse, render
 
@@ -20,6 +22,8 @@ from kvstore.util.env_files import parse, render
         ('A="-----BEGIN\nKEY-----"\n', "-----BEGIN\nKEY-----"),
         ('A="a\\\nb"', "a\\\nb"),
         ("A=1\nA=2", "2"),
+        ("A=5$ # not ${B}", "5$"),
+        ('A="\\${B} $\\nC"', "${B} $\nC"),
     ],
 )
 def test_a_value_is_read(text: str, value: str) -> None:
@@ -43,3 +47,30 @@ def test_an_error_names_the_line_and_does_not_quote_it(line: str, problem: str) 
 def test_rendered_variables_round_trip() -> None:
     variables = {"A": "", "B": "postgres://h/d", "C": " \"a\" #b \\n $HOME `c`\n\t'd' é\r"}
     assert parse("\n".join(render(variables)), ".env") == variables
+
+
+@pytest.mark.parametrize("value", ["x${hunter2}", "$hunter2", "$(hunter2)", "`hunter2`", "\u201chunter2\u201d"])
+def test_an_ambiguous_value_is_refused_until_it_is_in_single_quotes(value: str) -> None:
+    with pytest.raises(BadRequest, match=r"^\.env, line 2: ") as refusal:
+        parse(f"B=1\nA={value}\n", ".env")
+
+    assert "hunter2" not in str(refusal.value)
+    assert parse(f"A='{value}'", ".env") == {"A": value}
+
+
+@pytest.mark.parametrize("value", ['"${B}"', '"one\n$B"', '"\\\\$B"'])
+def test_a_reference_in_double_quotes_is_refused(value: str) -> None:
+    with pytest.raises(BadRequest, match="line 2: variables and commands are not expanded"):
+        parse(f"B=1\nA={value}\n", ".env")
+
+
+def test_the_env_file_of_a_procfile_refuses_only_references_in_braces(tmp_path) -> None:
+    procfile = tmp_path / "Procfile"
+    procfile.write_text("web: serve\n")
+
+    (tmp_path / ".env").write_text("A=pa$word`\n")
+    assert services_from_commands(str(procfile), ())["web"].env == {"A": "pa$word`"}
+
+    (tmp_path / ".env").write_text("A=${B}\n")
+    with pytest.raises(InvalidSettings, match="line 1: variables and commands are not expanded"):
+        services_from_commands(str(procfile), ())
