@@ -1,4 +1,5 @@
 // Requests to the node that serves the page. The content security policy allows no other.
+import { encoded } from "./bytes.js";
 import { session } from "./session.js";
 
 // An error response of the API (RFC 9457).
@@ -21,6 +22,13 @@ export class Unreachable extends Error {
     // The node may have received the request.
     this.outcome = "unknown";
   }
+}
+
+// `parameters` are byte strings or numbers. Those without a value are left out, since the node refuses empty ones.
+export function withQuery(path, parameters) {
+  const given = Object.entries(parameters).filter(([, value]) => (value ?? "") !== "");
+  const query = given.map(([name, value]) => `${name}=${encoded(String(value))}`).join("&");
+  return query ? `${path}?${query}` : path;
 }
 
 let unauthenticated = () => {};

@@ -1,6 +1,6 @@
 // Calls about keys. Keys and values are byte strings (bytes.js).
 import { readableRanges } from "./access.js";
-import { Problem, requestJson, request } from "./api.js";
+import { Problem, requestJson, request, withQuery } from "./api.js";
 import { encoded, fromBase64, member, prefixEnd, toArray } from "./bytes.js";
 
 export const keyPath = (key) => `/v1/kv/${encoded(key)}`;
@@ -13,11 +13,10 @@ export function recordOf(body) {
   return { ...body, key: member(body, "key"), value: "value_base64" in body ? fromBase64(body.value_base64) : null };
 }
 
-export async function get(key, { level = "quorum", revision, signal } = {}) {
-  const at = revision === undefined ? "" : `&revision=${revision}`;
-  if (!isDotSegment(key)) return recordOf(await requestJson("GET", `${keyPath(key)}?level=${level}${at}`, { signal }));
+export async function get(key, { level = "quorum", signal } = {}) {
+  if (!isDotSegment(key)) return recordOf(await requestJson("GET", withQuery(keyPath(key), { level }), { signal }));
 
-  const { records } = await requestJson("GET", `/v1/kv?start=${key}&end=${key}%00&level=${level}${at}`, { signal });
+  const { records } = await requestJson("GET", withQuery("/v1/kv", { start: key, end: `${key}\0`, level }), { signal });
   if (records.length === 0) throw new Problem(404, { code: "key_not_found", detail: "the key is absent" });
   return recordOf(records[0]);
 }
@@ -31,8 +30,8 @@ const totalOf = (body) => body.strings + body.collections + body.streams;
 export async function page(start, end, { level, limit, signal }) {
   const result = { count: 0, more: false, records: [] };
   for (const [from, to] of readableRanges(start, end)) {
-    const query = `start=${encoded(from)}&end=${encoded(to)}&level=${level}&limit=${result.more ? 0 : limit}`;
-    const body = await requestJson("GET", `/v1/keys?${query}`, { signal });
+    const query = { start: from, end: to, level, limit: result.more ? 0 : limit };
+    const body = await requestJson("GET", withQuery("/v1/keys", query), { signal });
     result.records.push(...body.keys.map(infoOf).filter((info, at, all) => all[at + 1]?.key !== info.key));
     result.count += totalOf(body);
     result.more ||= body.cursor !== null;
@@ -42,21 +41,19 @@ export async function page(start, end, { level, limit, signal }) {
 
 // The type, size and time to live of one key; null if it does not exist.
 export async function info(key, { level, signal }) {
-  return (await requestJson("GET", `/v1/keys?key=${encoded(key)}&level=${level}`, { signal })).keys.map(infoOf).at(-1) ?? null;
+  return (await requestJson("GET", withQuery("/v1/keys", { key, level }), { signal })).keys.map(infoOf).at(-1) ?? null;
 }
 
 // Some elements of a collection or stream: {elements, cursor}. The cursor is null after the last ones.
 export async function elements(key, { level, limit, cursor, signal }) {
-  const from = cursor ? `&cursor=${cursor}` : "";
-  const body = await requestJson("GET", `/v1/dump?key=${encoded(key)}&level=${level}&limit=${limit}${from}`, { signal });
+  const body = await requestJson("GET", withQuery("/v1/dump", { key, level, limit, cursor }), { signal });
   const [part] = body.parts;
   return { elements: part?.value ?? [], cursor: part?.more ? body.cursor : null };
 }
 
 // The memory of one page of the keys with a prefix: {prefixes, largest, cursor}.
 export async function usage(prefix, { largest, cursor, signal }) {
-  const from = cursor ? `&cursor=${cursor}` : "";
-  const body = await requestJson("GET", `/v1/usage?prefix=${encoded(prefix)}&largest=${largest}&level=one${from}`, { signal });
+  const body = await requestJson("GET", withQuery("/v1/usage", { prefix, largest, level: "one", cursor }), { signal });
   const prefixes = body.prefixes.map((row) => ({ ...row, prefix: member(row, "prefix") }));
   return { prefixes, largest: body.largest.map(infoOf), cursor: body.cursor };
 }
@@ -76,7 +73,7 @@ async function writeInBatch(operation, { level, condition, name }) {
   const op = { ...operation, level, idempotency_key: name };
   if (condition === "absent") op.if_absent = true;
   else if (condition === "present") op.if_exists = true;
-  else op.if_revision = condition;
+  else if (condition !== null) op.if_revision = condition;
 
   const [result] = (await requestJson("POST", "/v1/batch", { json: { ops: [op] } })).results;
   if (result.code) throw new Problem(result.status, result);
@@ -85,7 +82,7 @@ async function writeInBatch(operation, { level, condition, name }) {
 
 // `condition`: null, "absent", "present", or a mod_revision. `name`: the idempotency key.
 export function put(key, value, { level, condition = null, lease = 0, name }) {
-  if (isDotSegment(key)) return writeInBatch({ op: "put", key, value_base64: btoa(value), lease: lease || null }, { level, condition, name });
+  if (isDotSegment(key)) return writeInBatch({ op: "put", key, value_base64: btoa(value), lease: lease || undefined }, { level, condition, name });
   const headers = { "Idempotency-Key": name, "Content-Type": "application/octet-stream", ...conditionOf(condition) };
   const more = lease ? `&lease=${lease}` : "";
   return requestJson("PUT", `${keyPath(key)}?level=${level}${more}`, { body: toArray(value), headers });
@@ -129,8 +126,7 @@ export async function scan(prefix) {
   const records = [];
   let cursor = null;
   do {
-    const from = cursor === null ? "" : `&cursor=${encodeURIComponent(cursor)}`;
-    const body = await requestJson("GET", `/v1/kv?prefix=${encoded(prefix)}&level=one${from}`);
+    const body = await requestJson("GET", withQuery("/v1/kv", { prefix, level: "one", cursor }));
     records.push(...body.records.map(recordOf));
     cursor = body.cursor;
   } while (cursor !== null);

@@ -1,6 +1,6 @@
 // Event streams with their backlog.
 import { prefixesFor } from "./access.js";
-import { requestJson } from "./api.js";
+import { requestJson, withQuery } from "./api.js";
 import { encoded, fromText, shown } from "./bytes.js";
 
 // The backlog takes one request per stream, so only the longest streams get one.
@@ -21,7 +21,7 @@ async function addBacklog(stream) {
 
 // [{key, name, events, bytes, groups, waiting, pending}], largest backlog first. The last three are null if unknown.
 export async function loadStreams() {
-  const lists = await Promise.all(prefixesFor("read").map((prefix) => requestJson("GET", `/v1/streams?prefix=${encoded(prefix)}`)));
+  const lists = await Promise.all(prefixesFor("read").map((prefix) => requestJson("GET", withQuery("/v1/streams", { prefix }))));
   const streams = lists.flatMap((list) => list.streams).map(({ stream, events, bytes }) => {
     const key = fromText(stream);
     return { key, name: shown(key), events, bytes, groups: null, waiting: null, pending: null };
