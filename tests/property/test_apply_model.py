@@ -180,7 +180,7 @@ class Operators(RuleBasedStateMachine):
         holds = self.effective_holds()
 
         with self.command(copy, interruption):
-            self.site.apply(request=request)
+            self.site.apply(request=request, confirm=lambda _: True)
             self.check_ready()
         self.request = None
 

@@ -122,8 +122,8 @@ def init(
 @click.option("--finalize", is_flag=True, help="Release the feature level. This cannot be undone.")
 @click.option("--rollback", is_flag=True, help="Go back to the version before the upgrade, and stay there.")
 @click.option("--upgrade", is_flag=True, help="Upgrade again after --rollback.")
-@click.option("--replace-data", is_flag=True, help="Replace data without asking, also another cluster's.")
-@click.option("--force", is_flag=True, help="Go on even if that takes the majority away.")
+@click.option("--replace-data", is_flag=True, help="Replace the data of a healthy cluster, or of another one.")
+@click.option("--force", is_flag=True, help="Accept losing the majority, and give up former members' hosts.")
 @_password_option
 @_dir_option
 def apply(
@@ -318,12 +318,19 @@ def restore(
     With HOSTs, the new cluster has these members instead of the present ones, and fences those. If most HOSTs are new,
     that is refused while the present cluster has a quorum.
     """
+    from kvcluster.production import upgrade
+    from kvstore.model.features import LINEAGE
     from kvstore.node.recovery.new_cluster import backup_path, verify
     from kvstore.storage.backup_files import BackupDisk
 
     directory = _open(path)
     source = backup_path(BackupDisk(), str(file))
-    backup, _ = verify(BackupDisk(), source, vault_of(flags, config_path))
+    backup, machine = verify(BackupDisk(), source, vault_of(flags, config_path))
+    if (level := max(machine.feature_level, upgrade.highest_level(directory))) < LINEAGE:
+        raise click.UsageError(
+            f"The restored cluster would be held at feature level {level}, where it can reuse revisions. First finish "
+            "the upgrade (docs/operations/upgrades.md), or restore into a new directory of 'kv cluster init'."
+        )
     if not replace_cluster and directory.would_fence_healthy_cluster(hosts):
         raise click.UsageError(
             "The present cluster is healthy, and the restored one would fence it. If that is intended, add "
@@ -335,8 +342,6 @@ def restore(
 
     keys = plural(backup.keys, "key")
     output.message(f"{file} has {keys} at revision {backup.revision}; later writes will be lost")
-    if directory.state.upgrade != "none":
-        output.warn("the last upgrade is not finalized; below feature level 9, a second restore reuses revisions")
 
     new_hosts = {member.host for member in directory.plan.members.values()}
     if dropped := [name for name, host in former_hosts.items() if host not in new_hosts]:

@@ -74,6 +74,8 @@ class _Run:
         """What these hosts had at the beginning."""
         self._former: dict[FormerMember, Host] = {}
         """The former members that are still installed."""
+        self._left_behind: list[FormerMember] = []
+        """The former members that may still be installed, because their hosts have failed."""
         self._histories: dict[str, History] = {}
         """What the hosts of present and former members have recorded about this cluster, by NAME=HOST."""
 
@@ -106,11 +108,16 @@ class _Run:
         if self._finalizes():
             self._finalize()
 
-        self._state.former_members.clear()
+        # The next run tries again to uninstall those that were left behind, until --force gives them up.
+        self._state.former_members = [] if self._options.force else self._left_behind
         self._directory.write()
         self._record()
         self._check_expiry()
-        self._report_result()
+        self._report_upgrade()
+        if not self._options.force:
+            self._require_answer()
+            self._require_former_hosts()
+        self._report(f"all hosts match {self._directory.path}; ready: {', '.join(self._members)}")
 
     # -- what the hosts have
 
@@ -129,7 +136,7 @@ class _Run:
 
         for former in former_members:
             if (host := sessions.get(former.host)) is None:
-                self._report_left_behind(former)
+                self._leave_behind(former)
             elif host is not self._hosts.get(former.name):  # otherwise it is the present member, at another address
                 self._former[former] = host
 
@@ -191,9 +198,10 @@ class _Run:
             for former, its_host in self._each_former():
                 if its_host is host:
                     del self._former[former]
-                    self._report_left_behind(former)
+                    self._leave_behind(former)
 
-    def _report_left_behind(self, former: FormerMember) -> None:
+    def _leave_behind(self, former: FormerMember) -> None:
+        self._left_behind.append(former)
         self._report(f"{former.host}: the former member {former.name} may still be installed; wipe that host")
 
     def _is_still_installed(self, former: FormerMember, inventory: Inventory) -> bool:
@@ -304,15 +312,21 @@ class _Run:
         return serving
 
     def _confirm_replacement(self) -> None:
-        confirm = self._options.confirm
-        if confirm is None or self._options.replace_data or not self._restores():
+        """Replace the data of a healthy cluster only with --replace-data, or if the operator agrees."""
+        if self._options.replace_data or not self._restores():
             return
 
         serving = [name for name, host in self._hosts.items() if self._is_new(name) and _is_serving(host, name)]
         serving += self._serving_former_members()
-        cluster = f"the cluster of {self._directory.path} ({', '.join(serving)})"
-        if serving and not confirm(f"{cluster} is healthy. Replace its data with the backup?"):
-            raise InstallError("nothing was changed. To cancel the restore, see docs/runbooks/restore.md")
+        if not serving:
+            return
+
+        healthy = f"the cluster of {self._directory.path} ({', '.join(serving)}) is healthy"
+        unchanged = "nothing was changed. To cancel the restore, see docs/runbooks/restore.md"
+        if self._options.confirm is None:
+            raise InstallError(f"{healthy}. To replace its data with the backup, add --replace-data; {unchanged}")
+        if not self._options.confirm(f"{healthy}. Replace its data with the backup?"):
+            raise InstallError(unchanged)
 
     def _check_members(self) -> None:
         """Refuse a plan with other members than the running cluster, which learns of a change before the hosts do."""
@@ -559,7 +573,26 @@ class _Run:
                 "or --rollback"
             )
 
-    def _report_result(self) -> None:
+    def _require_answer(self) -> None:
+        """Without the cluster's own view, the checks of its members and of their health were incomplete."""
+        if self._directory.view(wait_s=limits.MAJORITY_WAIT_S) is None:
+            raise InstallError(
+                f"the hosts match {self._directory.path}, but no node answers this machine at port "
+                f"{self._directory.plan.ports['http']}, so the cluster could not be checked. Open that port to this "
+                "machine, and repeat this command",
+                exit_code=3,
+            )
+
+    def _require_former_hosts(self) -> None:
+        if self._left_behind:
+            addresses = ", ".join(dict.fromkeys(former.host for former in self._left_behind))
+            raise InstallError(
+                f"the members are ready, but the data and the key of a former member may remain on {addresses}. Repeat "
+                "this command when that host is back. If it is wiped or gone for good, add --force",
+                exit_code=3,
+            )
+
+    def _report_upgrade(self) -> None:
         directory = self._directory
         if self._state.upgrade == "held":
             self._report_hold()
@@ -567,9 +600,6 @@ class _Run:
             self._report(f"the hosts stay at {directory.software} until: kv cluster apply --upgrade")
         elif self._options.request == "hold":
             self._report("warning: there is no unfinished upgrade, so --hold has no effect")
-        if directory.view() is None:
-            self._report(f"warning: no node answers this machine at port {directory.plan.ports['http']}")
-        self._report(f"all hosts match {directory.path}; ready: {', '.join(self._members)}")
 
     def _report_hold(self) -> None:
         level = self._directory.feature_level()

@@ -30,6 +30,12 @@ def hold_of(settings: Mapping[str, Any]) -> int:
     return int(load_some([HOLD_SETTING], settings)[HOLD_SETTING])
 
 
+def highest_level(directory: Directory) -> int:
+    """The highest feature level that the members' software and settings allow."""
+    holds = (hold_of(directory.node_settings(name)) for name in directory.plan.members)
+    return min([directory.software.feature_level, *filter(None, holds)])
+
+
 def decide(directory: Directory, request: Request | None, observed: Observed) -> None:
     """Move the directory's upgrade to its next state, in memory. Raises InstallError, PlanError.
 

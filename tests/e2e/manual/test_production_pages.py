@@ -106,9 +106,12 @@ def restore_backup(hosts: Site) -> None:
     assert "the restore has not been installed" in hosts.run(DOCTOR_COMMAND, code=1)
     assert "is healthy. Replace its data" in hosts.run(f"echo n | script -qec '{APPLY}' /dev/null", code=4)
 
+    assert "add --replace-data" in hosts.run(APPLY, code=4)
+
+    rest, undo = (each.replace(APPLY, f"{APPLY} --replace-data") for each in (rest, undo))  # there is no terminal
     pids = [hosts.node_pid(name) for name in ("kv1", "kv2", "kv3")]
     with full_disk(hosts, free_bytes=20 << 20):
-        assert "Make room" in hosts.run(APPLY, code=4)
+        assert "Make room" in hosts.run(f"{APPLY} --replace-data", code=4)
     assert [hosts.node_pid(name) for name in ("kv1", "kv2", "kv3")] == pids
 
     run_and_wait_until_healthy(hosts, rest)

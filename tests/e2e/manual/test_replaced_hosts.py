@@ -18,6 +18,15 @@ from tests.support.programs.production_site import (
 from tests.support.steady import wait_for
 
 
+def run_and_give_up_lost_hosts(hosts: Site, block: str) -> None:
+    """Run a block whose first `apply` misses the host of a former member, and whose second gives it up."""
+    change, apply, give_up, _doctor = block.splitlines()
+    hosts.run(change)
+    assert "gone for good" in hosts.type_with_interruptions(apply, code=3)[-1]
+    hosts.run(give_up)
+    wait_until_healthy(hosts)
+
+
 def add_and_remove_member(hosts: Site) -> None:
     add, remove = commands("operations/members")
     pid = hosts.node_pid("kv1")
@@ -44,7 +53,7 @@ def replace_disk_and_host(hosts: Site) -> None:
 
     hosts.hosts["kv2"].destroy()
     hosts.type("kv --timeout 60 put shop/size large")
-    run_and_wait_until_healthy(hosts, other_host)
+    run_and_give_up_lost_hosts(hosts, other_host)
     assert hosts.type("kv get shop/size --level one --endpoints https://kv4:8480") == ["large"]
     wait_for(lambda: scraped_hosts(hosts) == {"kv1", "kv3", "kv4"})
 
@@ -89,7 +98,7 @@ def replace_majority(hosts: Site) -> None:
         each.replace("kv2", "kv5").replace("kv6", "kv4") for each in commands("runbooks/majority-lost")
     )
     assert "using the log of survivors/kv5" in hosts.type(recover)[-1]
-    run_and_wait_until_healthy(hosts, restore)
+    run_and_give_up_lost_hosts(hosts, restore)
     assert [hosts.run(f"kv get last/{key}") for key in ("quorum", "kv1", "kv5")] == ["kept"] * 3
     assert hosts.type(f"{SHOP_PROFILE_VARIABLE} kv get shop/size") == ["large"]
     assert "kv_raft_has_leader 1" in hosts.get("kv4", "metrics")

@@ -109,9 +109,9 @@ class Site:
         print(f"$ {line}\n{printed}")  # pytest shows it after a failure
         return printed
 
-    def type_with_interruptions(self, script: str) -> list[str]:
+    def type_with_interruptions(self, script: str, *, code: int = 0) -> list[str]:
         """Like `type`, but `kv cluster apply` is killed at each of its steps, and repeated."""
-        printed = self.type(script.replace(APPLY, f"python /srv/interrupter.py {APPLY}"))
+        printed = self.type(script.replace(APPLY, f"python /srv/interrupter.py {APPLY}"), code=code)
         assert "-- interrupted" in "".join(printed)
         return printed
 

@@ -72,7 +72,8 @@ def test_a_restore_needs_all_hosts_and_first_stops_the_old_cluster(site: ModelSi
     assert site.apply("ssh cannot reach") == ""
 
     site.hosts["kv4"].reachable = True
-    assert site.apply() == "uninstall kv3, stop kv1, stop kv2, activate kv1, activate kv2, activate kv4"
+    actions = site.apply(replace_data=True)
+    assert actions == "uninstall kv3, stop kv1, stop kv2, activate kv1, activate kv2, activate kv4"
     with (site.path / "kv1.pyz").open("rb") as file:
         assert not Bundle(file).has_backup
 
@@ -102,7 +103,7 @@ def test_a_broken_former_host_does_not_block_its_replacement(site: ModelSite, re
 
     site.hosts["kv2"].failing = request_
     site.hosts["kv3"].failing = ""
-    assert site.apply() == "stop kv1, activate kv1, activate kv3"
+    assert site.apply("may remain on kv2", replace_data=True) == "stop kv1, activate kv1, activate kv3"
     assert "the former member kv2 may still be installed; wipe that host" in "".join(site.printed)
     assert [name for name in ("kv1", "kv2", "kv3") if site.hosts[name].timeout_s] == ["kv2"]
 
@@ -114,8 +115,37 @@ def test_a_restore_on_new_hosts_asks_the_other_former_hosts_when_one_fails(site:
     assert site.apply("would shut down the healthy cluster of kv2") == ""
 
     site.hosts["kv2"].running = False
-    assert site.apply() == "uninstall kv2, activate kv3, activate kv4"
-    assert "the former member kv1 may still be installed; wipe that host" in "".join(site.printed)
+    assert site.apply("may remain on kv1") == "uninstall kv2, activate kv3, activate kv4"
+
+
+@pytest.mark.parametrize("comes_back", [True, False])
+def test_apply_fails_until_a_former_member_is_uninstalled_or_given_up(site: ModelSite, comes_back: bool) -> None:
+    site.create(3)
+    site.lose("kv3")
+    site.change_members(members.replace, "kv3", "kv4")
+
+    assert "activate kv4" in site.apply("may remain on kv3.*add --force")
+    assert site.exit_code == 3
+    assert site.apply("may remain on kv3") == ""
+
+    if comes_back:
+        site.boot("kv3")
+        assert site.apply() == "uninstall kv3"
+    else:
+        assert site.apply(force=True) == ""
+    site.lose("kv3")
+    assert site.apply() == ""
+
+
+def test_apply_fails_if_no_node_answers_the_operator(site: ModelSite, monkeypatch) -> None:
+    site.create(3)
+
+    with monkeypatch.context() as firewall:
+        firewall.setattr(site, "view", lambda *_: None)
+        site.apply("no node answers this machine at port 8480")
+        assert site.exit_code == 3
+        site.apply(force=True)
+    site.apply()
 
 
 @pytest.mark.parametrize("is_own", [True, False])
@@ -161,7 +191,7 @@ def test_one_machine_is_recognized_under_two_addresses(site: ModelSite, monkeypa
     site.create(1)
     site.restore("kv1=alias")
     monkeypatch.setattr(site, "connect", lambda *_: Mock(wraps=site.hosts["kv1"]))
-    assert site.apply() == "stop kv1, activate kv1"
+    assert site.apply(confirm=lambda _: True) == "stop kv1, activate kv1"
 
 
 def test_an_interrupted_adoption_keeps_the_plan(site: ModelSite) -> None:
@@ -360,7 +390,7 @@ def test_hold_also_applies_to_an_upgrade_that_comes_with_a_restore(site: ModelSi
     site.create(1)
     site.run_version("0.9.0", LEVEL - 1)
     site.restore()
-    site.apply(request="hold")
+    site.apply(request="hold", replace_data=True)
     assert site.open().feature_level() == LEVEL - 1
 
 
@@ -459,7 +489,21 @@ def test_two_voters_are_not_restarted_while_their_third_is_missing(site: ModelSi
     assert site.apply("would take the majority away: a new member") == ""
 
     site.boot("kv4")
-    assert site.apply() == "activate kv4, activate kv2, activate kv1"
+    assert site.apply("may remain on kv3") == "activate kv4, activate kv2, activate kv1"
+
+
+def test_without_a_terminal_the_data_of_a_healthy_cluster_is_replaced_only_by_option(site: ModelSite) -> None:
+    site.create(3)
+    site.restore()
+
+    assert site.apply("is healthy.*add --replace-data") == ""
+    assert site.apply("add --replace-data", force=True) == ""
+    assert "activate" in site.apply(replace_data=True)
+
+    site.restore()
+    site.hosts["kv1"].running = False
+    site.hosts["kv2"].running = False
+    assert "activate" in site.apply()
 
 
 def test_replacing_the_data_of_a_healthy_cluster_is_confirmed_first(site: ModelSite) -> None:

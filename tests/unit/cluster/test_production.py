@@ -193,6 +193,17 @@ def test_bundle_missing_its_backup_does_not_replace_data(kv: Kv, monkeypatch: py
     assert files_below("host") == before
 
 
+def test_restore_is_refused_below_the_level_that_keeps_revisions_unique(kv: Kv) -> None:
+    kv("cluster", "set", "feature_level_max=8")
+
+    kv("cluster", "restore", str(BACKUP), code=2)
+    assert b"held at feature level 8" in kv.output[-1]
+    assert not Path("kv-production/restore.kvsnap").exists()
+
+    kv("cluster", "set", "feature_level_max=9")
+    kv("cluster", "restore", str(BACKUP))
+
+
 def test_only_the_directorys_own_copy_of_a_backup_is_deleted(kv: Kv) -> None:
     path = Path(shutil.copy(BACKUP, "kv-production/restore.kvsnap"))
     kv("cluster", "restore", str(path), code=2)
