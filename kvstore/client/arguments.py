@@ -10,6 +10,7 @@ from datetime import datetime, timedelta
 from typing import Any, Final, Literal, Protocol
 
 from kvstore import limits
+from kvstore.client.data import Data, maybe_bytes
 from kvstore.errors import BadRequest
 from kvstore.model.primitives import Level
 
@@ -20,7 +21,7 @@ LevelName = Literal["one", "quorum", "all", "ONE", "QUORUM", "ALL"] | Level
 """How many members a request waits for: one node, a majority, or every member. Any letter case is accepted."""
 
 OMITTED: Final[Any] = ...
-"""The default of `if_revision`, which tells an omitted condition from an explicit None."""
+"""The default of a write's condition, which tells an omitted one from an explicit None."""
 
 
 class InvalidArgument(BadRequest, ValueError):
@@ -69,17 +70,35 @@ def lifetime(ttl: Duration | None, ttl_seconds: Duration | None = None) -> float
 
 
 def revision_number(name: str, revision: int | None) -> int | None:
-    """A revision, or None.
-
-    A record is refused although its meaning seems plain: `if_revision=client.get(key)` would be None for an absent key,
-    and the write would silently lose its condition.
-    """
+    """A revision, or None. A record is refused, with the attribute to pass instead."""
     if revision is None or type(revision) is int:
         return revision
     for attribute in ("mod_revision", "revision"):
         if hasattr(revision, attribute):
             raise TypeError(f"'{name}' must be an int, not {type(revision).__name__}. Pass its .{attribute}.")
     return _integer(name, revision, "an int")
+
+
+def expected_revision(name: str, revision: int | None) -> int | None:
+    """The revision that a write is conditional on, or None if it was OMITTED.
+
+    An explicit None raises TypeError. It is the `revision` of a write at level one, and `record and
+    record.mod_revision` for an absent key: in both cases the caller counts on a condition.
+    """
+    if revision is None:
+        raise TypeError(
+            f"'{name}' is None. For no condition, omit it; for a key that must not exist, pass 0. "
+            "A write at level one gets its revision later: take it from wait_receipt(written.receipt)."
+        )
+    return None if revision is OMITTED else revision_number(name, revision)
+
+
+def refuse_empty_bounds(**bounds: Data | None) -> None:
+    """Raises InvalidArgument if a bound of a delete is empty, as an unset variable is: it would widen the range."""
+    for name, bound in bounds.items():
+        if maybe_bytes(name, bound) == b"":
+            remedy = "For no upper bound, omit it" if name == "end" else 'To begin at the first key, pass start="\\0"'
+            raise InvalidArgument(f"'{name}' is empty, so nothing was deleted. {remedy}.")
 
 
 def lease_number(name: str, lease: int | HasId) -> int:

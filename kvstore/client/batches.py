@@ -24,7 +24,7 @@ from kvstore.client._retry.attempt import Attempt
 from kvstore.client._retry.calls import Call, Naming, Operation, automatic_naming
 from kvstore.client._retry.failover import Failover
 from kvstore.client._retry.spans import span
-from kvstore.client.arguments import Duration, LevelName, level_name, revision_number, seconds
+from kvstore.client.arguments import OMITTED, Duration, LevelName, expected_revision, level_name, seconds
 from kvstore.client.data import Data, as_bytes
 from kvstore.client.results import WriteResult, foreign, record_from_json, write_from_json
 from kvstore.client.retry import Pacing
@@ -41,7 +41,7 @@ class Put(NamedTuple):
     key: Data
     value: Data
     level: LevelName = "quorum"
-    if_revision: int | None = None
+    if_revision: int | None = OMITTED
     if_absent: bool = False
     idempotency_key: str | None = None
     ttl: Duration | None = None
@@ -52,7 +52,7 @@ class Delete(NamedTuple):
 
     key: Data
     level: LevelName = "quorum"
-    if_revision: int | None = None
+    if_revision: int | None = OMITTED
     idempotency_key: str | None = None
 
 
@@ -81,18 +81,20 @@ class Kind(NamedTuple):
 
 
 def normalized(op: BatchOp) -> BatchOp:
-    """`op` with key and value as bytes, numbers as numbers, and its level in lower case. Raises TypeError for any
-    other type.
+    """`op` with key and value as bytes, numbers as numbers, its level in lower case, and revision 0 as `if_absent`.
+    Raises TypeError for any other type.
     """
     if not isinstance(op, (Put, Delete, Get)):
         raise TypeError(f"{op!r} is not an operation of a batch; import Put, Delete and Get from kvstore.client")
 
     op = _with_level_name(op)
-    if isinstance(op, (Put, Delete)) and op.if_revision is not None:
-        op = op._replace(if_revision=revision_number("if_revision", op.if_revision))
+    if isinstance(op, (Put, Delete)) and op.if_revision is not OMITTED:
+        op = op._replace(if_revision=expected_revision("if_revision", op.if_revision))
     if not isinstance(op, Put):
         return op._replace(key=as_bytes("key", op.key))
 
+    if op.if_revision == 0:
+        op = op._replace(if_revision=OMITTED, if_absent=True)
     if op.ttl is not None:
         op = op._replace(ttl=seconds("ttl", op.ttl))
     if type(op.key) is bytes and type(op.value) is bytes:
@@ -102,6 +104,11 @@ def normalized(op: BatchOp) -> BatchOp:
 
 def _with_level_name(op: BatchOp) -> BatchOp:
     return op if op.level in _LEVELS else op._replace(level=level_name(op.level))
+
+
+def revision_of(op: Put | Delete) -> int | None:
+    """The revision that `op` is conditional on, if any."""
+    return None if op.if_revision is OMITTED else op.if_revision
 
 
 def kind_of(op: BatchOp, *, sessions: bool) -> Kind:
@@ -136,14 +143,15 @@ def refusal_of(op: BatchOp) -> KvError | None:
         return BadRequest(f"'level' must be one, quorum or all, not {op.level!r}", read=read)
 
     if not isinstance(op, Get):
-        if op.if_revision is not None and not 0 < op.if_revision <= limits.REVISION_MAX:
-            return BadRequest("if_revision is a revision, above 0; for a new key use if_absent")
+        revision = revision_of(op)
+        if revision is not None and not 0 < revision <= limits.REVISION_MAX:
+            return BadRequest(f"'if_revision' must be the revision of an existing key, not {revision}")
         if op.idempotency_key is not None and (problem := key_problem(op.idempotency_key)):
             return BadRequest(problem)
     if isinstance(op, Put):
         if len(op.value) > limits.VALUE_BYTES_MAX:
             return TooLarge(f"the value has {len(op.value):,} bytes; at most {limits.VALUE_BYTES_MAX:,} are allowed")
-        if op.if_absent and op.if_revision is not None:
+        if op.if_absent and op.if_revision is not OMITTED:
             return BadRequest("a write takes one condition: if_revision or if_absent")
     return None
 
@@ -171,7 +179,7 @@ def wire_op(op: BatchOp) -> dict[str, Any]:
             document["if_absent"] = True
         if op.ttl is not None:
             document["ttl_seconds"] = op.ttl
-    if op.if_revision is not None:
+    if op.if_revision is not OMITTED:
         document["if_revision"] = op.if_revision
     if op.idempotency_key is not None:
         document["idempotency_key"] = op.idempotency_key

@@ -4,7 +4,6 @@ The rules for retries are in failover.py, those of sessions in sessions.py, the 
 """
 
 import json
-import warnings
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, TypeVar, cast, overload
@@ -26,12 +25,13 @@ from kvstore.client.arguments import (
     HasId,
     InvalidArgument,
     LevelName,
+    expected_revision,
     lease_number,
     level_name,
     lifetime,
     revision_number,
 )
-from kvstore.client.batches import AutoBatcher, Batches, BatchOp, BatchResult, Delete, Get, Put, normalized
+from kvstore.client.batches import AutoBatcher, Batches, BatchOp, BatchResult, Delete, Get, Put, normalized, revision_of
 from kvstore.client.config import Configurable
 from kvstore.client.data import Data, as_bytes, printable
 from kvstore.client.events import EventCalls
@@ -49,10 +49,6 @@ T = TypeVar("T")
 
 _BYTES = {"Accept": "application/octet-stream"}
 _NO_HEADERS: dict[str, str] = {}
-_NO_CONDITION = (
-    "if_revision=None writes without a condition. A write at level one has the revision None while it is pending: "
-    "take the revision from wait_receipt(written.receipt). For no condition, omit if_revision."
-)
 
 
 class AsyncClient(
@@ -118,7 +114,6 @@ class AsyncClient(
         Raises ValueError for an invalid endpoint, level, algorithm or weight. `transport` and `pacing` are for tests.
         """
         self._batching = batching
-        self._has_written_at_one = False
         super().__init__(
             endpoints,
             level=level,
@@ -192,9 +187,8 @@ class AsyncClient(
         idempotency_key: str | None = None,
         timeout_s: Duration | None = None,
     ) -> WriteResult:
-        """Writes `value`, which is text or bytes. One condition is allowed: `if_revision` (the key's mod_revision),
-        `if_absent` or `if_exists`. `if_revision=None` is no condition. Because None is also the `revision` of a pending
-        write, it gives a DeprecationWarning once this client has written at level one.
+        """Writes `value`, which is text or bytes. One condition is allowed: `if_revision` (the key's mod_revision, or
+        0 if it must not exist), `if_absent` or `if_exists`. `if_revision=None` raises TypeError.
 
         `ttl`: the key expires after so long, unless it is put again. `lease`: the key ends with this lease. Without
         either it stays.
@@ -209,16 +203,20 @@ class AsyncClient(
         key = as_bytes("key", key)
         value = as_bytes("value", value)
         level = self._level_or_default(level)
-        if_revision = None if if_revision is OMITTED else self._given_revision(if_revision)
+        revision = expected_revision("if_revision", if_revision)
+        if revision == 0:
+            revision = None
+            if_absent = True
+
         try:
             # A batched Put cannot carry a lease, a ttl or `if_exists`.
             if self._batching and lease is None and ttl is None and not if_exists:
-                op = Put(key, value, level, if_revision, if_absent, idempotency_key)
-                return self._noted(cast(WriteResult, await self._in_batch(op, timeout_s)))
+                op = Put(key, value, level, revision or OMITTED, if_absent, idempotency_key)
+                return cast(WriteResult, await self._in_batch(op, timeout_s))
 
             if len(value) > limits.VALUE_BYTES_MAX:
                 raise TooLarge(f"the value has {len(value):,} bytes; at most {limits.VALUE_BYTES_MAX:,} are allowed")
-            headers = _condition(if_revision, if_absent, if_exists)
+            headers = _condition(revision, if_absent, if_exists)
             lease = None if lease is None else lease_number("lease", lease)
             ttl = None if ttl is None else round(lifetime(ttl), 3)
 
@@ -228,9 +226,9 @@ class AsyncClient(
                 parameters = query([("level", level), ("lease", lease), ("ttl_seconds", ttl)])
             request = Request("PUT", key_path(key), parameters, headers, value, write=True)
             reply = await self._write(request, level, idempotency_key, timeout_s, key)
-            return self._noted(parse_write(key, reply.body))
+            return parse_write(key, reply.body)
         except KvError as error:
-            name_key(error, key, if_revision=if_revision, if_absent=if_absent)  # puts the key into its message
+            name_key(error, key, if_revision=revision, if_absent=if_absent)  # puts the key into its message
             raise
 
     async def put_json(
@@ -254,20 +252,17 @@ class AsyncClient(
             error_type = TypeError if isinstance(error, TypeError) else ValueError
             raise error_type(f"The value for '{printable(key)}' cannot be written as JSON: {error}") from None
 
-        # A None is not passed on, or `put` would warn again, about this line.
-        revision = None if if_revision is OMITTED else self._given_revision(if_revision)
-        condition: dict[str, Any] = {} if revision is None else {"if_revision": revision}
         return await self.put(
             key,
             encoded,
             level=self._level_or_default(level),
+            if_revision=if_revision,
             if_absent=if_absent,
             if_exists=if_exists,
             lease=lease,
             ttl=ttl,
             idempotency_key=idempotency_key,
             timeout_s=timeout_s,
-            **condition,
         )
 
     async def increment(
@@ -298,21 +293,23 @@ class AsyncClient(
         idempotency_key: str | None = None,
         timeout_s: Duration | None = None,
     ) -> WriteResult:
-        """Deletes `key`, with the options of `put`. Raises NotFound if it does not exist, except at level one."""
+        """Deletes `key`, with the options of `put`; `if_revision` must be above 0. Raises NotFound if the key does not
+        exist, except at level one.
+        """
         key = as_bytes("key", key)
         level = self._level_or_default(level)
-        if_revision = None if if_revision is OMITTED else self._given_revision(if_revision)
+        revision = expected_revision("if_revision", if_revision)
         try:
             if self._batching:
-                op = Delete(key, level, if_revision, idempotency_key)
-                return self._noted(cast(WriteResult, await self._in_batch(op, timeout_s)))
+                op = Delete(key, level, OMITTED if revision is None else revision, idempotency_key)
+                return cast(WriteResult, await self._in_batch(op, timeout_s))
 
-            headers = _condition(if_revision)
+            headers = _condition(revision)
             request = Request("DELETE", key_path(key), query([("level", level)]), headers, body=None, write=True)
             reply = await self._write(request, level, idempotency_key, timeout_s, key)
-            return self._noted(parse_write(key, reply.body))
+            return parse_write(key, reply.body)
         except KvError as error:
-            name_key(error, key, if_revision=if_revision)
+            name_key(error, key, if_revision=revision)
             raise
 
     async def receipt(self, receipt_id: str, *, timeout_s: Duration | None = None) -> Receipt:
@@ -438,7 +435,7 @@ class AsyncClient(
         the mapping current until it or the client is closed.
 
         `decode` turns the bytes of a value into what the mapping holds: text by default, or `json.loads`, `int`,
-        `bytes`. A value that it refuses is left out and logged.
+        `bytes`. A value that it refuses is logged, and listed in the mirror's `unreadable`.
 
         `level="one"`: without a majority it starts with the data of one node, and is `stale` until a majority is back.
         """
@@ -463,11 +460,9 @@ class AsyncClient(
 
         results = await self._batches.send(ops, self._timeout(timeout_s))
         for op, result in zip(ops, results, strict=True):
-            if isinstance(result, WriteResult):
-                self._noted(result)
-            elif isinstance(result, KvError) and not isinstance(op, Get):
+            if isinstance(result, KvError) and not isinstance(op, Get):
                 if_absent = isinstance(op, Put) and op.if_absent
-                name_key(result, op.key, if_revision=op.if_revision, if_absent=if_absent)
+                name_key(result, op.key, if_revision=revision_of(op), if_absent=if_absent)
         return results
 
     async def range(
@@ -570,22 +565,6 @@ class AsyncClient(
         ):
             yield page.records
 
-    def _noted(self, written: WriteResult) -> WriteResult:
-        """Returns `written`, and remembers for `_given_revision` if it is pending."""
-        if written.revision is None:
-            self._has_written_at_one = True
-        return written
-
-    def _given_revision(self, if_revision: int | None) -> int | None:
-        """An `if_revision` that was passed. A public method must call this itself, so that a warning names its caller.
-
-        None may be the revision of a pending write, and then the caller expects a condition. It is not refused, because
-        released programs pass None for no condition.
-        """
-        if if_revision is None and self._has_written_at_one:
-            warnings.warn(_NO_CONDITION, DeprecationWarning, stacklevel=3)
-        return revision_number("if_revision", if_revision)
-
     async def _in_batch(self, op: BatchOp, timeout_s: Duration | None) -> object:
         self._reopen_if_forked()
         try:
@@ -618,5 +597,5 @@ def _condition(if_revision: int | None, if_absent: bool = False, if_exists: bool
     if if_revision is None:
         return _NO_HEADERS
     if not 0 < if_revision <= limits.REVISION_MAX:
-        raise InvalidArgument(f"'if_revision' must be above 0, not {if_revision}; for a new key use if_absent=True")
+        raise InvalidArgument(f"'if_revision' must be the revision of an existing key, not {if_revision}")
     return {"If-Match": f'"{if_revision}"'}

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore.client._calls.base import JSON, JSON_BODY, Calls, bounds, query
 from kvstore.client._calls.paging import flattened
-from kvstore.client.arguments import Duration, LevelName
+from kvstore.client.arguments import Duration, LevelName, refuse_empty_bounds
 from kvstore.client.data import Data, as_bytes, maybe_bytes
 from kvstore.client.results import bytes_field, decode_json, foreign
 from kvstore.client.transport import Reply, Request
@@ -141,7 +141,10 @@ class KeyspaceCalls(Calls):
         level: LevelName | None = None,
         timeout_s: Duration | None = None,
     ) -> KeysDeleted:
-        """Deletes the first few hundred keys of a range, of all types. Call it until none is `left`."""
+        r"""Deletes the first few hundred keys of a range, of all types. Call it until none is `left`. An empty prefix
+        or bound raises BadRequest: all keys are `start="\0"`.
+        """
+        refuse_empty_bounds(prefix=prefix, key=key, start=start, end=end)
         level = self._level_or_default(level)
         parameters = query([*_range(prefix, key, start, end, read=False), ("level", level)])
         request = Request("DELETE", "/v1/keys", parameters, JSON, body=None, write=True)

@@ -6,6 +6,8 @@
 4. Only the event loop changes the mapping. Other threads may read it without a lock.
 5. At level one a mirror that finds no majority starts with the data of one node, of unknown age. That may include
    writes that are still pending, so it reads the prefix again at level quorum before it follows changes.
+6. A value that cannot be decoded never looks like an absent key, or a typo would switch a setting to its default. The
+   name keeps its last good value, an exception to rule 1. Without one, reading it raises.
 """
 
 import asyncio
@@ -44,6 +46,14 @@ class MirrorMapping(Mapping[str, V]):
     def _current(self) -> dict[str, V]:
         raise NotImplementedError
 
+    def _decoding_error(self, name: Any) -> str | None:
+        """Why the stored value of `name` cannot be decoded, or None.
+
+        Ask this before `_current`. The event loop stores a mended value before it forgets the error, so in this order
+        another thread cannot miss both.
+        """
+        raise NotImplementedError
+
     def age_s(self) -> float:
         """Seconds since a node last confirmed that no change is missing."""
         raise NotImplementedError
@@ -56,10 +66,13 @@ class MirrorMapping(Mapping[str, V]):
         return self.age_s() > limits.CLIENT_WATCH_SILENCE_S_MAX
 
     def __getitem__(self, name: str) -> V:
-        return self._current()[name]
+        value = self.get(name, _ABSENT)
+        if value is _ABSENT:
+            raise KeyError(name)
+        return value  # type: ignore[no-any-return]
 
     def __contains__(self, name: object) -> bool:
-        return name in self._current()
+        return self._decoding_error(name) is not None or name in self._current()
 
     @overload
     def get(self, name: str, /) -> V | None: ...
@@ -68,8 +81,16 @@ class MirrorMapping(Mapping[str, V]):
     def get(self, name: str, default: V | T) -> V | T: ...
 
     def get(self, name: str, default: Any = None) -> Any:
-        """The value of `name`, or `default` if there is no such key."""
-        return self._current().get(name, default)
+        """The value of `name`, or `default` if there is no such key. Raises ValueError if its value cannot be decoded
+        and the mirror has no earlier one.
+        """
+        error = self._decoding_error(name)
+        value = self._current().get(name, _ABSENT)
+        if value is not _ABSENT:
+            return value
+        if error is not None:
+            raise ValueError(error)
+        return default
 
     def __iter__(self) -> Iterator[str]:
         return iter(self.snapshot())
@@ -98,15 +119,16 @@ class AsyncMirror(MirrorMapping[V]):
     """A live, read-only mapping of the keys under a prefix, by their names without the prefix. Created by
     `AsyncClient.mirror`. Start it with `await` or `async with`.
 
-    `revision`: every change up to it is included. `unreadable`: the names whose values could not be decoded, and which
-    are left out.
+    `revision`: every change up to it is included.
     """
+
+    _leaves_out_unreadable = False  # a subclass may do without rule 6
 
     def __init__(
         self, client: "AsyncClient", prefix: bytes, decode: Callable[[bytes, Record], V], level: LevelName = "quorum"
     ) -> None:
         self.revision = 0
-        self.unreadable: set[str] = set()
+        self._errors: dict[str, str] = {}  # by name, why its stored value cannot be decoded
         self._client = at_quorum(client)
         self._prefix = prefix
         self._decode = decode
@@ -133,6 +155,16 @@ class AsyncMirror(MirrorMapping[V]):
         if self._entries is None:
             raise RuntimeError("The mirror is not started in this process. Use 'await' or 'async with' on it.")
         return self._entries
+
+    def _decoding_error(self, name: Any) -> str | None:
+        return None if self._leaves_out_unreadable else self._errors.get(name)
+
+    @property
+    def unreadable(self) -> set[str]:
+        """The names whose stored values could not be decoded. Each keeps its last good value. Without one, `[]` and
+        `get` raise ValueError, and iteration skips it.
+        """
+        return set(self._errors)
 
     def __repr__(self) -> str:
         return f"<mirror of '{printable(self._prefix)}' at revision {self.revision}: {len(self._entries or ())} keys>"
@@ -265,20 +297,24 @@ class AsyncMirror(MirrorMapping[V]):
 
     def _replace_entries(self, records: list[tuple[bytes, Record]], revision: int) -> None:
         """Makes `records` the whole mapping, and notifies the callbacks of the differences."""
-        self.unreadable = set()
-        entries: dict[str, V] = {}
-        for key, record in records:
-            value = self._decoded(key, record)
-            if value is not _ABSENT:
-                entries[self._name(key)] = value
-
         old_entries = self._inherited if self._entries is None else self._entries
-        self._entries = entries
-        self.revision = revision
-        self._inherited = {}
+        entries: dict[str, V] = {}
+        errors: dict[str, str] = {}
+        for key, record in records:
+            name = self._name(key)
+            value = self._decoded(key, record, old_entries.get(name, _ABSENT), errors)
+            if value is not _ABSENT:
+                entries[name] = value
 
         names = {*old_entries, *entries}
-        self._notify({name for name in names if old_entries.get(name, _ABSENT) != entries.get(name, _ABSENT)})
+        changed = {name for name in names if old_entries.get(name, _ABSENT) != entries.get(name, _ABSENT)}
+        changed |= self._errors.keys() ^ errors.keys()
+
+        self._entries = entries
+        self._errors = errors
+        self.revision = revision
+        self._inherited = {}
+        self._notify(changed)
 
     async def _follow(self) -> None:
         """Applies changes until it is cancelled. Whenever the watch ends, it reads the prefix and starts another."""
@@ -319,30 +355,35 @@ class AsyncMirror(MirrorMapping[V]):
     def _apply(self, changes: dict[bytes, Record | None], revision: int) -> None:
         # One assignment is atomic for other threads. Several are made on a copy (rule 1).
         entries = self._current() if len(changes) == 1 else self.snapshot()
+        errors: dict[str, str] = {}
         for key, record in changes.items():
             name = self._name(key)
-            self.unreadable.discard(name)
-            value = _ABSENT if record is None else self._decoded(key, record)
+            value = _ABSENT if record is None else self._decoded(key, record, entries.get(name, _ABSENT), errors)
             if value is _ABSENT:
                 entries.pop(name, None)
             else:
                 entries[name] = value
 
+        names = set(map(self._name, changes))
         self._entries = entries
+        self._errors.update(errors)
+        for name in names - errors.keys():
+            self._errors.pop(name, None)
         self.revision = revision
-        self._notify(set(map(self._name, changes)))
+        self._notify(names)
 
     def _name(self, key: bytes) -> str:
         return key[len(self._prefix) :].decode(errors="backslashreplace")
 
-    def _decoded(self, key: bytes, record: Record) -> V:
-        """The value for the mapping, or _ABSENT if the record is left out."""
+    def _decoded(self, key: bytes, record: Record, last_good: V, errors: dict[str, str]) -> V:
+        """The value for the mapping, or _ABSENT if the record is left out. A failure is added to `errors`."""
         try:
             return _ABSENT if self._ignores(key, record) else self._decode(key, record)
         except Exception as error:
-            self.unreadable.add(self._name(key))
-            self._warn(f"The value of '{printable(key)}' cannot be decoded and is left out of its mirror: {error}")
-            return _ABSENT  # type: ignore[no-any-return]
+            message = f"The value of '{printable(key)}' cannot be decoded: {error}"
+            errors[self._name(key)] = message
+            self._warn(message)
+            return _ABSENT if self._leaves_out_unreadable else last_good
 
     def _ignores(self, key: bytes, record: Record) -> bool:
         """For subclasses: whether a record is left out without counting as unreadable."""

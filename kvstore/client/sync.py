@@ -13,16 +13,16 @@ import functools
 import inspect
 import os
 import threading
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, overload
 
 from kvstore.balancing import Balancer
 from kvstore.client._blocking.runner import Latch, LoopThread, Wrapper, blocking, blocking_iterator
 from kvstore.client._calls.base import INHERITED
-from kvstore.client.arguments import OMITTED, Duration, LevelName
+from kvstore.client.arguments import Duration, LevelName
 from kvstore.client.client import AsyncClient
 from kvstore.client.config import Configurable
 from kvstore.client.data import Data
@@ -110,6 +110,10 @@ class Mirror(MirrorMapping[V]):
             self._client._runner().run(self._wrapped._resume_after_fork())
         return self._wrapped._current()
 
+    def _decoding_error(self, name: Any) -> str | None:
+        self._current()
+        return self._wrapped._decoding_error(name)
+
     def __repr__(self) -> str:
         return repr(self._wrapped)
 
@@ -121,9 +125,11 @@ class Mirror(MirrorMapping[V]):
 
     @property
     def unreadable(self) -> set[str]:
-        """The names whose values could not be decoded, and which are left out."""
+        """The names whose stored values could not be decoded. Each keeps its last good value. Without one, `[]` and
+        `get` raise ValueError, and iteration skips it.
+        """
         self._current()
-        return self._wrapped.unreadable.copy()
+        return self._wrapped.unreadable
 
     def age_s(self) -> float:
         """Seconds since a node last confirmed that no change is missing. Up to 5 is normal; infinite after a start
@@ -398,22 +404,6 @@ class Election(_LockLike[AsyncElection]):
     observe = blocking_iterator(AsyncElection.observe, endless=True)
 
 
-def _blocking_write(
-    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[Wrapper[AsyncClient], P], T]:
-    """`blocking` for a method with `if_revision`. It warns of a None in the calling thread, which has the line."""
-    run = blocking(method)
-
-    @functools.wraps(run)
-    def call(self: Wrapper[AsyncClient], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        if kwargs.get("if_revision", OMITTED) is None:
-            self._wrapped._given_revision(None)
-            del kwargs["if_revision"]
-        return run(self, *args, **kwargs)
-
-    return call
-
-
 class Client(Wrapper[AsyncClient], Configurable):
     """The client for programs without an event loop: `with Client() as kv: kv.put("k", "v")`. Threads and signal
     handlers may share it. In a forked child it reconnects. After `close`, every method raises RuntimeError.
@@ -559,10 +549,10 @@ class Client(Wrapper[AsyncClient], Configurable):
         get_value = blocking(AsyncClient.get_value)
         get_text = blocking(AsyncClient.get_text)
 
-    put = _blocking_write(AsyncClient.put)
-    put_json = _blocking_write(AsyncClient.put_json)
+    put = blocking(AsyncClient.put)
+    put_json = blocking(AsyncClient.put_json)
     increment = blocking(AsyncClient.increment)
-    delete = _blocking_write(AsyncClient.delete)
+    delete = blocking(AsyncClient.delete)
     receipt = blocking(AsyncClient.receipt)
     wait_receipt = blocking(AsyncClient.wait_receipt)
     get = blocking(AsyncClient.get)
@@ -649,7 +639,7 @@ class Client(Wrapper[AsyncClient], Configurable):
         mapping current until it or the client is closed.
 
         `decode` turns the bytes of a value into what the mapping holds: text by default, or `json.loads`, `int`,
-        `bytes`. A value that it refuses is left out and logged. Raises as a read does.
+        `bytes`. A value that it refuses is logged, and listed in the mirror's `unreadable`. Raises as a read does.
 
         `level="one"`: without a majority it starts with the data of one node, and is `stale` until a majority is back.
         """

@@ -12,19 +12,21 @@ async with resources.cache() as cache:
     running = [entry.row for entry in cache.values() if entry.row.status == "running"]
 ```
 
-A row is stored as a JSON object. Fields that a program does not know are missing from its struct, and lost when it
-writes the row: give a new field a default, and let programs that know it write it.
+A row is stored as a JSON object. Give a new field a default. In a program that does not know the field, `update` keeps
+it; `put` and `step` replace the whole row.
 """
 
 from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
 from kvstore.client import txn
 from kvstore.client._calls.levels import at_quorum
 from kvstore.client._calls.lock_queue import belongs_to_lock
+from kvstore.client._calls.unknown_members import WouldBeLost, with_unknown_members
+from kvstore.client.arguments import OMITTED, expected_revision
 from kvstore.client.client import AsyncClient
 from kvstore.client.mirror import AsyncMirror
 from kvstore.errors import LocalError, PreconditionFailed
@@ -78,35 +80,43 @@ class Table(Generic[Row]):
         result = await self._client.put(self.key(name), self._encode(name, row), if_absent=True, lease=lease)
         return result.revision or 0
 
-    async def put(self, name: str, row: Row, *, revision: int | None = None, lease: int | None = None) -> int:
+    async def put(self, name: str, row: Row, *, revision: int = OMITTED, lease: int | None = None) -> int:
         """Writes the row and returns its revision. With `revision`, raises PreconditionFailed unless the row is still
-        at it.
+        at it; 0 means that it must not exist. None raises TypeError.
         """
-        condition: dict[str, Any] = {} if revision is None else {"if_revision": revision}
-        result = await self._client.put(self.key(name), self._encode(name, row), lease=lease, **condition)
+        expected_revision("revision", revision)  # so that an error names this argument, not `if_revision`
+        result = await self._client.put(self.key(name), self._encode(name, row), if_revision=revision, lease=lease)
         return result.revision or 0
 
     async def update(self, name: str, change: Callable[[Row], Row]) -> Row | None:
         """Replaces the row by `change(row)`, retrying after concurrent changes, so `change` may be called more than
         once. It may modify its argument, and must return the row. An unchanged row is not written. Returns the new row,
         or None if it does not exist.
+
+        Stored members that the struct lacks are kept, at any depth. The items of a list have no names to match them by,
+        so changing one that has such members raises NotARow. Adding, removing and moving items works.
         """
-        while (entry := await self.get(name)) is not None:
+        while (record := await self._client.get(self.key(name))) is not None:
+            entry = self.entry(self.key(name), record)
             old_value = msgspec.json.encode(entry.row)  # now, because `change` may modify the row in place
             row = change(entry.row)
             value = self._encode(name, row)
             if value == old_value:
                 return row
+            if record.value != old_value:  # another program wrote it
+                value = self._merged(name, record.value, value)
+
             put = txn.Put(self.key(name), value, keep_lease=True)
             if (await self._client.txn([self.unchanged(entry)], [put])).succeeded:
                 return row
         return None
 
-    async def delete(self, name: str, *, revision: int | None = None) -> bool:
+    async def delete(self, name: str, *, revision: int = OMITTED) -> bool:
         """Deletes the row and returns whether it existed. With `revision`, raises PreconditionFailed unless the row is
-        still at it.
+        still at it. None raises TypeError.
         """
-        compare = [] if revision is None else [txn.mod_revision(self.key(name)) == revision]
+        expected = expected_revision("revision", revision)
+        compare = [] if expected is None else [txn.mod_revision(self.key(name)) == expected]
         result = await self._client.txn(compare, [txn.Delete(self.key(name))])
         if not result.succeeded:
             raise PreconditionFailed(f"{self.prefix}{name} is not at revision {revision} any more")
@@ -153,6 +163,17 @@ class Table(Generic[Row]):
             raise NotARow(f"{self.prefix}{name} was not written, because it could not be read back: {reason}") from None
         return value
 
+    def _merged(self, name: str, stored: bytes, value: bytes) -> bytes:
+        """`value` with the members of `stored` that the struct lacks."""
+        decode = self._decoder.decode
+        try:
+            return with_unknown_members(stored, decode(stored), decode(value))
+        except WouldBeLost:
+            raise NotARow(
+                f"{self.prefix}{name} was not written, because a changed item has members that this program does not "
+                "know. Add them to its struct, or replace the whole row with put()."
+            ) from None
+
     def _is_lock(self, key: bytes, record: Record) -> bool:
         """Whether a lock wrote this record. A row may have a name of the same form, so the value decides."""
         if not belongs_to_lock(key, record):
@@ -168,6 +189,8 @@ class Cache(AsyncMirror[Entry[Row]], Generic[Row]):
     """A mirror of a table. It is empty until `begin`, or until its `async with` block starts. A record that is not a
     row is left out, and its name is in `unreadable`.
     """
+
+    _leaves_out_unreadable = True  # so that the owner of a row finds it missing, and writes it again
 
     def __init__(self, table: Table[Row], client: AsyncClient) -> None:
         super().__init__(client, table.prefix.encode(), table.entry)

@@ -18,12 +18,11 @@ read it. Transactions can be nested one level deep.
 
 import base64
 import json
-import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple
 
-from kvstore.client.arguments import HasId, InvalidArgument, lease_number
+from kvstore.client.arguments import HasId, InvalidArgument, lease_number, refuse_empty_bounds
 from kvstore.client.data import Data, as_bytes
 from kvstore.client.events import Event, event_ids, fields_json
 from kvstore.client.results import bytes_field, foreign, key_json, record_from_json, text_json
@@ -42,13 +41,10 @@ class Comparison(NamedTuple):
     to: Data | int
 
     def __bool__(self) -> bool:
-        warnings.warn(
-            "A comparison is always true in Python, so 'and', 'or' and 'a < b < c' drop one of two comparisons. "
-            "Only a transaction evaluates them. Pass a list: txn([first, second], ...).",
-            RuntimeWarning,
-            stacklevel=2,
+        raise TypeError(
+            "Only a transaction evaluates a comparison: 'and', 'or', 'not' and 'a < b < c' cannot. "
+            "If several must hold, pass a list: txn([first, second], ...)."
         )
-        return True
 
     def __invert__(self) -> "Comparison":
         """The negation, for `exists` only: for an absent key a comparison of values and its opposite both fail."""
@@ -144,7 +140,9 @@ class Delete(NamedTuple):
 
 
 class DeleteRange(NamedTuple):
-    """Delete the keys with `prefix`, or those from `start` up to but excluding `end`."""
+    r"""Delete the keys with `prefix`, or those from `start` up to but excluding `end`. An empty prefix or bound is
+    refused: all keys are `start="\0"`.
+    """
 
     prefix: Data | None = None
     start: Data | None = None
@@ -322,6 +320,8 @@ def step_json(step: Step) -> dict[str, Any]:
     document: dict[str, Any] = {"op": _NAMES[type(step)]}
     if isinstance(step, Txn):
         return document | _lists(step.compare, step.then, step.otherwise)
+    if isinstance(step, DeleteRange):
+        refuse_empty_bounds(prefix=step.prefix, start=step.start, end=step.end)
     if isinstance(step, (DeleteRange, Range)):
         for name in ("prefix", "start", "end"):
             bound = getattr(step, name)

@@ -325,15 +325,15 @@ class CounterRun:
             self._tokens += 1
             value = b"%d %d" % (counted, self._tokens)
             self.keys[value] = key
-            await self._write(client, key, value, None if record is None else record.mod_revision)
+            await self._write(client, key, value, 0 if record is None else record.mod_revision)
             if self.transport.rng.random() < 0.1:
                 await self._delete(client)
 
-    async def _write(self, client: AsyncClient, key: bytes, value: bytes, revision: int | None) -> None:
+    async def _write(self, client: AsyncClient, key: bytes, value: bytes, revision: int) -> None:
         name = f"key {self._tokens}" if self.keyed else None
         await self._record_outcome(
             value,
-            client.put(key, value, if_revision=revision, if_absent=revision is None, idempotency_key=name),
+            client.put(key, value, if_revision=revision, idempotency_key=name),
         )
 
     async def _delete(self, client: AsyncClient) -> None:

@@ -103,6 +103,9 @@ def delete(
             output.message("nothing was deleted.")
             return Exit.REFUSED
 
+    if deletes_everything:
+        prefix, start, end = None, "\0", None
+
     bounds = _Range(*(None if bound is None else key_bytes(bound) for bound in (prefix, start, end)))
     if all_types:
         run_with_client(lambda client: _delete_in_batches(client, bounds, level, dry_run))

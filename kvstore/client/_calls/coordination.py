@@ -19,6 +19,7 @@ from kvstore.client.arguments import (
     lifetime,
     milliseconds,
     optional_seconds,
+    refuse_empty_bounds,
     revision_number,
 )
 from kvstore.client.data import Data, as_bytes, maybe_bytes
@@ -85,12 +86,16 @@ class TransactionCalls(Calls):
         idempotency_key: str | None = None,
         timeout_s: Duration | None = None,
     ) -> RangeDeleted:
-        """Deletes the keys with `prefix`, or those from `start` up to but excluding `end`, at one revision. `dry_run`
+        r"""Deletes the keys with `prefix`, or those from `start` up to but excluding `end`, at one revision. `dry_run`
         only counts them. Raises TooLarge if they are too many for one revision.
+
+        An empty prefix or bound raises BadRequest, except in a dry run. All keys are `start="\0"`.
         """
         range_bounds = bounds(prefix, start, end, read=False)
         if all(bound is None for _, bound in range_bounds):
-            raise InvalidArgument("give 'prefix', or 'start' and 'end'; an empty prefix deletes all keys")
+            raise InvalidArgument("give 'prefix', or 'start' and 'end'")
+        if not dry_run:
+            refuse_empty_bounds(prefix=prefix, start=start, end=end)
 
         level = self._level_or_default(level)
         parameters = query([*range_bounds, ("dry_run", "true" if dry_run else None), ("level", level)])

@@ -38,11 +38,11 @@ async def test_increments_in_batches_count_once_while_leaders_are_killed(kv_clus
 
     async def batches(client: AsyncClient, prefix: bytes) -> None:
         keys = [prefix + b"/%d" % number for number in range(300)]
-        revisions: list[int | None] = [None] * len(keys)
+        revisions: list[int | None] = [0] * len(keys)
         for iteration in range(10):
             results = await client.batch(
                 [
-                    Put(key, b"%d" % iteration, if_revision=revision, if_absent=revision is None)
+                    Put(key, b"%d" % iteration, if_revision=revision)
                     for key, revision in zip(keys, revisions, strict=True)
                 ]
             )

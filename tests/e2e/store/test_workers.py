@@ -91,7 +91,7 @@ def test_deletes_at_a_worker_supersede_only_permitted_pending_writes(kv_cluster:
     kept = [database_prefix(2) + b"key", b"other"]
     with Client(cluster.endpoints[2:], user="root", password="long enough", timeout_s=60) as holder:
         token, _ = holder.get_token("app", "long enough")
-        holder.delete_range(prefix="", level="all")
+        holder.delete_range(start="\0", level="all")
         for name in ("n1", "n2"):
             cluster.stop(name)
         for key in ("app/key", "app/range/key", "app/redis", database_prefix(1) + b"key", *kept):

@@ -83,6 +83,40 @@ async def test_late_watch_neither_misses_changes_nor_regresses(node: HttpFixture
         assert await asyncio.wait_for(seen.get(), 60) == {"a": "3"}
 
 
+async def test_typo_keeps_the_last_good_value_until_the_key_is_deleted(kv: AsyncClient) -> None:
+    await kv.put("f/a", "1")
+    flags = await kv.mirror("f/", decode=int)
+    changes = asyncio.Queue()
+    flags.on_change(changes.put_nowait)
+
+    await kv.put("f/a", "l")
+    await asyncio.wait_for(changes.get(), 60)
+    assert (flags["a"], flags.unreadable) == (1, {"a"})
+
+    await kv.put("other", "makes the mirror read its prefix again")
+    await flags.wait_until_current()
+    assert (flags.get("a", 0), flags.unreadable) == (1, {"a"})
+
+    await kv.delete("f/a")
+    await asyncio.wait_for(changes.get(), 60)
+    assert (flags.get("a", 0), "a" in flags, flags.unreadable) == (0, False, set())
+
+
+def test_typo_without_a_good_value_raises_instead_of_giving_the_default(kv_store) -> None:
+    client = kv_store.client(timeout_s=60)
+    client.put("f/a", "l")
+    client.put("f/b", "2")
+
+    flags = client.mirror("f/", decode=int)
+
+    for read in (lambda: flags["a"], lambda: flags.get("a", 0)):
+        with pytest.raises(ValueError, match="The value of 'f/a' cannot be decoded: invalid literal"):
+            read()
+    assert ("a" in flags, dict(flags), flags.unreadable) == (True, {"b": 2}, {"a"})
+    with pytest.raises(KeyError):
+        flags["c"]
+
+
 async def test_broken_value_or_callback_is_logged_and_mirror_continues(kv: AsyncClient, caplog) -> None:
     await kv.put("f/a", "{broken")
     flags = await kv.mirror("f/", decode=json.loads)

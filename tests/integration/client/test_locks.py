@@ -245,13 +245,12 @@ async def test_keepalives_use_the_same_clock_as_expiry() -> None:
     assert cluster.keepalive_times == pytest.approx([10, 20, 30, 40, 50, 60, 70, 80, 90])
 
 
-async def test_and_between_comparisons_warns_and_a_failed_transaction_is_false(kv):
+async def test_and_between_comparisons_raises_and_a_failed_transaction_is_false(kv):
     async with kv.lock("printer") as lock:
         assert await kv.txn([lock.guard])
 
-    with pytest.warns(RuntimeWarning, match=r"txn\(\[first, second\]") as warned:
+    with pytest.raises(TypeError, match=r"txn\(\[first, second\]"):
         await kv.txn(lock.guard and txn.exists("paper"))
-    assert warned[0].filename == __file__
 
     assert not await kv.txn([lock.guard])
     assert not (await kv.txn(then=[txn.Txn([lock.guard])])).results[0]

@@ -1,102 +1,110 @@
-"""The revision of a pending write is None, which as `if_revision` means no condition. The client warns of that.
-
-In all tests, pyproject.toml turns that warning into an error.
-"""
-
-import inspect
+"""A write never loses its condition, and a delete never widens, because a variable is None or empty."""
 
 import msgspec
 import pytest
 
-from kvcli import main
-from kvstore.client import Put
+from kvstore.client import Delete, Put, txn
 from kvstore.client.tables import Table
-from kvstore.errors import BadRequest
+from kvstore.errors import BadRequest, PreconditionFailed
 from tests.support.steady import PATIENCE_S
 
-CONDITIONAL_WRITES = [("put", ["k", "v"]), ("put_json", ["k", 1]), ("delete", ["k"])]
+
+def only_result(results):
+    (result,) = results
+    if isinstance(result, Exception):
+        raise result
+    return result
 
 
-def next_line():
-    return __file__, inspect.currentframe().f_back.f_lineno + 1
+PUTS = {
+    "put": lambda kv, revision: kv.put("k", "1", if_revision=revision),
+    "put_json": lambda kv, revision: kv.put_json("k", 1, if_revision=revision),
+    "batch put": lambda kv, revision: only_result(kv.batch([Put("k", "1", if_revision=revision)])),
+}
+WRITES = PUTS | {
+    "delete": lambda kv, revision: kv.delete("k", if_revision=revision),
+    "batch delete": lambda kv, revision: only_result(kv.batch([Delete("k", if_revision=revision)])),
+}
 
 
-def places(caught):
-    return [(warning.filename, warning.lineno) for warning in caught]
+@pytest.fixture(params=[False, True], ids=["single", "batching"])
+def kv(kv_store, request):
+    return kv_store.client(timeout_s=PATIENCE_S, batching=request.param)
 
 
-@pytest.mark.parametrize(("method", "arguments"), CONDITIONAL_WRITES)
-def test_blocking_client_warns_once_at_the_line_of_its_caller(kv_store, method, arguments):
-    client = kv_store.client(timeout_s=PATIENCE_S, level="one")
-    pending = client.put("k", "first")
+@pytest.mark.parametrize("name", WRITES)
+def test_revision_of_a_pending_write_is_refused_and_that_of_its_receipt_works(kv, name):
+    pending = kv.put("k", "first", level="one")
 
-    with pytest.warns(DeprecationWarning, match="wait_receipt") as caught:  # noqa: PT031
-        place = next_line()
-        written = getattr(client, method)(*arguments, level="quorum", if_revision=pending.revision)
+    with pytest.raises(TypeError, match=r"'if_revision' is None.*wait_receipt"):
+        WRITES[name](kv, pending.revision)
 
-    assert places(caught) == [place]
-    assert written.outcome == "committed"
+    assert WRITES[name](kv, kv.wait_receipt(pending.receipt).revision).outcome == "committed"
 
 
-@pytest.mark.parametrize(("method", "arguments"), CONDITIONAL_WRITES)
-async def test_async_client_warns_once_at_the_line_of_its_caller(kv_store, method, arguments):
-    async with kv_store.async_client(timeout_s=PATIENCE_S) as client:
-        pending = await client.put("k", "first", level="one")
+@pytest.mark.parametrize("name", PUTS)
+def test_revision_zero_means_that_the_key_must_not_exist(kv, name):
+    written = PUTS[name](kv, 0)
 
-        with pytest.warns(DeprecationWarning, match="wait_receipt") as caught:  # noqa: PT031
-            place = next_line()
-            written = await getattr(client, method)(*arguments, if_revision=pending.revision)
+    with pytest.raises(PreconditionFailed, match="already exists"):
+        PUTS[name](kv, 0)
 
-    assert places(caught) == [place]
-    assert written.outcome == "committed"
+    assert kv.get("k").mod_revision == written.revision
 
 
-@pytest.mark.parametrize("batching", [False, True])
-@pytest.mark.parametrize(
-    "write_at_one",
-    [
-        pytest.param(lambda client: client.put("other", "v", level="ONE"), id="put"),
-        pytest.param(lambda client: client.delete("other", level="one"), id="delete"),
-        pytest.param(lambda client: client.batch([Put("other", "v", level="one")]), id="batch"),
-    ],
-)
-def test_warnings_begin_with_the_first_write_at_one(kv_store, write_at_one, batching):
-    client = kv_store.client(timeout_s=PATIENCE_S, batching=batching)
-    client.put("k", "before", if_revision=None)
-    client.get("k", level="one")
-    with pytest.raises(BadRequest):
-        client.put("k", "refused", level="one", if_absent=True)
-    client.put("k", "before", if_revision=None)
+@pytest.mark.parametrize("name", ["delete", "batch delete"])
+def test_delete_at_revision_zero_is_refused(kv, name):
+    kv.put("k", "v")
 
-    write_at_one(client)
+    with pytest.raises(BadRequest, match="existing key, not 0"):
+        WRITES[name](kv, 0)
 
-    with pytest.raises(DeprecationWarning):
-        client.put("k", "after", if_revision=None)
-    assert client.get_text("k") == "before"
+    assert kv.get_text("k") == "v"
+
+
+def test_reads_accept_none(kv):
+    kv.put("k", "v")
+    assert kv.get("k", revision=None, min_revision=None).value == b"v"
 
 
 class Row(msgspec.Struct):
     number: int
 
 
-async def test_calls_that_pass_no_none_never_warn(kv_store):
+async def test_table_refuses_none_and_takes_zero_for_an_absent_row(kv_store):
     async with kv_store.async_client(timeout_s=PATIENCE_S) as client:
-        pending = await client.put("k", "v", level="one")
-        receipt = await client.wait_receipt(pending.receipt)
+        table = Table(client, "rows/", Row)
+        await table.put("r", Row(1), revision=0)
 
-        await client.put_json("k", 1, if_revision=receipt.revision)
-        await client.put_json("k", 2)
-        await client.delete("k")
-        await Table(client, "rows/", Row).put("r", Row(1))
-        async with client.lock("job", once="today"):
-            assert await client.increment("n", ttl=60) == 1
+        for revision, error, message in [(None, TypeError, "'revision' is None"), (0, PreconditionFailed, "rows/r")]:
+            with pytest.raises(error, match=message):
+                await table.put("r", Row(2), revision=revision)
+            with pytest.raises(error, match=message):
+                await table.delete("r", revision=revision)
+
+        assert (await table.get("r")).row == Row(1)
 
 
-def test_shell_that_has_written_at_one_never_warns(kv_store, monkeypatch, tmp_path):
-    monkeypatch.setenv("KV_ENDPOINTS", kv_store.endpoint)
-    script = tmp_path / "script"
-    script.write_text("put k 1 --level one\nput k 2\ndelete k\n")
+RANGE_DELETES = {
+    "delete_range": lambda kv, bounds: kv.delete_range(**bounds),
+    "delete_keys": lambda kv, bounds: kv.delete_keys(**bounds),
+    "step": lambda kv, bounds: kv.txn(then=txn.DeleteRange(**bounds)),
+    "nested step": lambda kv, bounds: kv.txn(then=txn.Txn(txn.exists("x"), otherwise=txn.DeleteRange(**bounds))),
+}
 
-    with script.open() as stdin:
-        monkeypatch.setattr("sys.stdin", stdin)
-        assert main.run(["shell", "--timeout", f"{PATIENCE_S:g}"]) == 0
+
+@pytest.mark.parametrize("name", RANGE_DELETES)
+def test_empty_bound_deletes_nothing_and_the_advice_deletes_all_keys(kv_store, name):
+    kv = kv_store.client(timeout_s=PATIENCE_S)
+    for key in (b"\0", b"k", b"\xff"):
+        kv.put(key, "v")
+
+    for bounds in ({"prefix": ""}, {"prefix": b""}, {"start": "", "end": "z"}, {"start": ""}):
+        with pytest.raises(BadRequest, match=r'is empty, so nothing was deleted.*start="\\0"'):
+            RANGE_DELETES[name](kv, bounds)
+    with pytest.raises(BadRequest, match=r"'end' is empty.*omit it"):
+        RANGE_DELETES[name](kv, {"start": "a", "end": ""})
+    assert kv.delete_range(prefix="", dry_run=True).deleted == 3
+
+    RANGE_DELETES[name](kv, {"start": "\0"})
+    assert kv.range(prefix="").count == 0

@@ -72,6 +72,33 @@ async def test_invalid_row_is_reported_by_name(client: AsyncClient, table: Table
         assert (list(cache), cache.unreadable) == ([], {"odd"})
 
 
+async def test_damaged_row_is_absent_from_the_cache(client: AsyncClient, table: Table[Resource]) -> None:
+    await table.insert("a", Resource("a"))
+    async with table.cache() as cache:
+        await client.put("resources/a", "{")
+        await cache.wait_until_current()
+
+        assert (cache.get("a"), "a" in cache, cache.unreadable) == (None, False, {"a"})
+
+
+async def test_update_keeps_members_that_the_struct_lacks(client: AsyncClient, table: Table[Resource]) -> None:
+    await client.put("resources/a", '{"name": "a", "blocked": true}')
+
+    await table.update("a", lambda row: msgspec.structs.replace(row, status="running"))
+
+    assert await client.get_json("resources/a") == {"name": "a", "status": "running", "metadata": {}, "blocked": True}
+
+
+async def test_update_that_would_lose_a_member_writes_nothing(client: AsyncClient) -> None:
+    pools = Table(client, "pools/", msgspec.defstruct("Pool", [("resources", list[Resource])]))
+    written = await client.put("pools/a", '{"resources": [{"name": "a", "blocked": true}]}')
+
+    with pytest.raises(NotARow, match="pools/a was not written"):
+        await pools.update("a", lambda row: msgspec.structs.replace(row, resources=[Resource("a", "running")]))
+
+    assert (await pools.get("a")).revision == written.revision
+
+
 async def test_cache_holds_existing_and_new_rows(client: AsyncClient, table: Table[Resource]) -> None:
     await table.insert("a", Resource("a"))
     await client.put("resourcesful", "not of this table")

@@ -234,7 +234,7 @@ class TestClientBatch:
                     Put(b"k" * 4_097, b"v"),
                     Put(b"k", bytes(limits.VALUE_BYTES_MAX + 1)),
                     Get(b"k", level="most"),
-                    Put(b"k", b"v", if_revision=0),
+                    Put(b"k", b"v", if_revision=-1),
                     Put(b"k", b"v", idempotency_key=" "),
                 ]
             )
@@ -386,7 +386,7 @@ class TestAutomaticBatching:
         async with AsyncClient([endpoint], batching=True) as client:
             results = await asyncio.gather(
                 client.put(b"", b"v"),
-                client.put(b"k", b"v", if_revision=0),
+                client.put(b"k", b"v", if_revision=-1),
                 client.put(b"k", bytes(limits.VALUE_BYTES_MAX + 1)),
                 client.put(b"k", b"v"),
                 return_exceptions=True,

@@ -58,7 +58,7 @@ async def test_closed_mirror_keeps_its_contents_and_is_released_by_its_client(kv
 @with_client
 async def test_mirror_ages_between_changes_and_lists_values_while_they_are_unreadable(kv):
     mirror = await kv.mirror("p/", decode=int)
-    for value, contents, unreadable in [("1", {"a": 1}, set()), ("x", {}, {"a"}), ("2", {"a": 2}, set())]:
+    for value, contents, unreadable in [("1", {"a": 1}, set()), ("x", {"a": 1}, {"a"}), ("2", {"a": 2}, set())]:
         written = await kv.put("p/a", value)
         await asyncio.sleep(0.3)
         assert (dict(mirror), mirror.unreadable, mirror.revision) == (contents, unreadable, written.revision)

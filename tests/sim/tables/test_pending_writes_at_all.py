@@ -35,7 +35,7 @@ ROWS = {
     "POST /v1/batch": [call.batch([Get("k", **ALL)]), call.batch([Delete("k", **ALL)])],
     "DELETE /v1/kv": [call.delete_range(prefix="k", **ALL), call.delete_range(prefix="", dry_run=True, **ALL)],
     "POST /v1/txn": [call.txn(txn.exists("k"), txn.Put("x", "2"), **ALL)],
-    "DELETE /v1/keys": [call.delete_keys("", **ALL), call.delete_keys(key="k", **ALL)],
+    "DELETE /v1/keys": [call.delete_keys(start="\0", **ALL), call.delete_keys(key="k", **ALL)],
     "POST /v1/restore": [call.restore([KeyPart(b"k", "list", [b"x"])], **ALL)],
     "POST /v1/streams/{stream}": [call.publish("k", {"f": "v"}, event_id="1-0", **ALL)],
 }
@@ -71,7 +71,7 @@ def store(request):
 @pytest.mark.parametrize(("route", "row"), [(route, row) for route in ROWS for row in ROWS[route]], ids=row_id)
 def test_call_follows_the_pending_write(store, route, row):
     def outcome(pause_s):
-        store.run(call.delete_keys("", **ALL))
+        store.run(call.delete_keys(start="\0", **ALL))
         write_one(store.cluster, store.followers[0], b"k", b"1")
         store.cluster.run_for(pause_s)
 

@@ -24,7 +24,7 @@ INVALID_CALLS = [
     (lambda kv: kv.put("k", "v", if_revision=RECORD), TypeError, "'if_revision' must be an int.*its .mod_revision"),
     (lambda kv: kv.delete("k", if_revision=RECORD), TypeError, "'if_revision' must be an int"),
     (lambda kv: kv.batch([Put("k", "v", if_revision=RECORD)]), TypeError, "'if_revision' must be an int"),
-    (lambda kv: kv.put("k", "v", if_revision=0), ValueError, "use if_absent=True"),
+    (lambda kv: kv.put("k", "v", if_revision=-1), ValueError, "the revision of an existing key, not -1"),
     (lambda kv: kv.get("k", revision=RECORD), TypeError, "'revision' must be an int"),
     (lambda kv: kv.put("k", "v", ttl=0.5), ValueError, "'ttl' must be between 1 second and 366 days, not 0.5 s"),
     (lambda kv: kv.put("k", "v", ttl="5m"), TypeError, "'ttl' must be a number of seconds or a timedelta, not '5m'"),
