@@ -155,10 +155,12 @@ async def _probe_level(
         )
         probes.append(Probe(since - begun, loop.time() - begun, written))
 
-    async with asyncio.TaskGroup() as tasks:
+    async with Tasks("probes") as tasks:
+        sent = []
         for number, at_s in enumerate(start_times):
             await asyncio.sleep(begun + at_s - loop.time())
-            tasks.create_task(send_probe(number))
+            sent.append(tasks.start(send_probe(number), awaited=True))
+        await asyncio.gather(*sent)
     probes.sort()
 
 

@@ -1,10 +1,11 @@
 """The rules by which a trial judges the requests of kinds.py: the tables "Writes" and "Reads" of consistency.md.
 
-A probe is one kind of request, at one level, for one node. The trial knows which nodes are alive, so it ignores what a
-response says about its copies.
+A probe is one kind of request, at one level, for one node. The trial knows which nodes are alive, so it never relies on
+what a response says about its copies.
 
 - `expect_refusals`: a level with too few nodes serves nothing. No delay can make a correct store break this rule.
-- `expect_service`: a level with enough nodes is served within PATIENCE_S, and each sure read shows the write.
+- `expect_service`: a level with enough nodes is served within PATIENCE_S, and each sure read shows the write. Its
+  response has the level's `required`, and `required <= acked <= nodes alive`.
 - `verify`: in the end, each key holds what the outcome of its write says.
 """
 
@@ -32,7 +33,7 @@ from kvjepsen.odds.kinds import (
     Write,
     restore_request,
 )
-from kvjepsen.odds.plan import LEVELS, is_available
+from kvjepsen.odds.plan import LEVELS, is_available, nodes_needed
 from kvjepsen.odds.protocols import Call, Http, Listener, Reply, Request, Streams
 from kvjepsen.odds.write import ATTEMPT_ERRORS, CONNECTION_REFUSED, NO_RESPONSE, Attempt, failed_attempt
 from kvstore.errors import KvError
@@ -193,6 +194,7 @@ class Probes:
 
         if probe.kind in (PUT, DELETE):
             self._check_response(probe, reply)
+        self._check_acknowledgements(probe, reply)
         await self.expect_shown(probe, self._sure_reads(probe, more_reads))
         if reply.receipt is not None and not self.serves("quorum"):
             await self._expect_receipt(probe, self._situation)
@@ -204,6 +206,16 @@ class Probes:
         # A delete that is sent again, after an unknown outcome, can find its key absent.
         if reply.status != 404 and signs_of_pending != {is_pending}:
             self._report("response", f"{self._role(probe.node)} responded to {probe} with {reply.status} {reply.text}")
+
+    def _check_acknowledgements(self, probe: Probe, reply: Reply) -> None:
+        """The write was sent after the fault, so no failed node can have it."""
+        if reply.required is None or reply.acked is None:
+            return
+
+        needed = nodes_needed(probe.level, len(self._cluster.names))
+        if not needed == reply.required <= reply.acked <= len(self.alive):
+            counts = f"acked {reply.acked} and required {reply.required}"
+            self._report("acked", f"{self._role(probe.node)} responded to {probe} with {counts}, {self._situation}")
 
     def _sure_reads(self, write: Probe, more_reads: Sequence[Kind]) -> Iterator[Probe]:
         """The reads that must show `write`. Where any node will do, the next live one gets them."""

@@ -49,6 +49,8 @@ class Reply(NamedTuple):
     revision: int | None = None
     receipt: str | None = None
     stamp: str = ""
+    required: int | None = None
+    acked: int | None = None
 
 
 class Call(NamedTuple):
@@ -138,7 +140,8 @@ class Http:
 
         text = response.body.decode() if is_json else ""
         stamp = response.headers.get("kv-stamp", "")
-        return Reply(text, response.status, result.get("revision"), result.get("receipt"), stamp)
+        counts = (result.get("required"), result.get("acked"))
+        return Reply(text, response.status, result.get("revision"), result.get("receipt"), stamp, *counts)
 
 
 @dataclass(frozen=True)

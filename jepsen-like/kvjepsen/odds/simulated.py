@@ -26,6 +26,7 @@ from kvjepsen.odds.trials import NoResponse, run_trial, wait_healthy
 from kvjepsen.odds.write import ATTEMPT_ERRORS, Attempt, failed_attempt
 from kvjepsen.run.setup import SetupFailed, setting_up
 from kvjepsen.simulator.campaigns import deferred_gc, map_in_processes
+from kvjepsen.simulator.invariants.raft import observe_processes
 from kvjepsen.simulator.protocols import ProtocolHosts
 from kvjepsen.simulator.redis.environment import deterministic
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, LocalError
@@ -201,7 +202,11 @@ def injected(mutant: str | None) -> Patch:
 
 
 def _start(cluster: SimCluster) -> None:
-    """Start the nodes, and wait until they are healthy. Raises SetupFailed, or InvariantBroken."""
+    """Start the nodes under the simulator's invariants, and wait until they are healthy.
+
+    Raises SetupFailed, or InvariantBroken.
+    """
+    observe_processes(cluster)
     with setting_up("a simulated cluster", NodeFailed, NothingLeft, OutOfTime):
         cluster.start_all()
         cluster.run(wait_healthy(SimulatedCluster(cluster)), timeout_s=_TRIAL_S_MAX)

@@ -8,8 +8,10 @@ from functools import partial
 import pytest
 
 from kvjepsen.odds import simulated, trials
+from kvjepsen.odds.combinations.plan import plan_combinations
+from kvjepsen.odds.combinations.trial import run_combination
 from kvjepsen.odds.kinds import BACKUP, DELETE, KINDS, PUT, READ
-from kvjepsen.odds.plan import Trial
+from kvjepsen.odds.plan import FailureModel, Trial
 from kvjepsen.odds.probes import Probes
 from kvjepsen.odds.simulated import SimulatedCluster, _ServingCluster, simulate
 from kvjepsen.odds.verdict import evaluate
@@ -52,9 +54,13 @@ CASES = [
 
     case(lies.followers_refuse_deletes, ALL_ALIVE, "did not serve http/delete"),
     case(lies.one_waits_a_second_for_a_leader, FOLLOWER_ALONE, "did not serve http/put at ONE within 0.25 s"),
-    case(lies.one_is_committed_if_possible, ALL_ALIVE, "responded to http/(put|delete) at ONE with 200"),
+    case(lies.one_is_committed_if_possible, ALL_ALIVE, "responded to http/(put|delete) at ONE with (200|acked . and required 2)"),
     case(lies.repetition_is_applied_again, ALL_ALIVE, "http/repetition of a put at ONE",
          rows=["http/repetition of a put at ONE"]),
+
+    case(lies.dead_nodes_are_counted, ONE_DOWN, "at QUORUM with acked 3 and required 2, with 2 of 3 nodes alive"),
+    case(lies.only_the_leader_is_counted, ONE_DOWN, "at QUORUM with acked 1 and required 2"),
+    case(lies.one_copy_is_called_a_majority, ONE_DOWN, "at QUORUM with acked 2 and required 1"),
 
     case(lies.all_is_not_awaited, ALL_ALIVE, r"read at ONE .* after http/\w+ at ALL"),
     case(lies.one_hides_pending_writes, FOLLOWER_ALONE, r"read at ONE .* after http/\w+ at ONE"),
@@ -86,6 +92,13 @@ CASES = [
 # fmt: on
 
 
+@pytest.fixture
+def without_invariants(monkeypatch):
+    """As on real nodes, only the responses can reveal a lie."""
+    monkeypatch.setattr(simulated, "observe_processes", lambda _cluster: None)
+
+
+@pytest.mark.usefixtures("without_invariants")
 @pytest.mark.parametrize(("lie", "trial", "fault", "rows", "finding"), CASES)
 def test_a_lie_breaks_only_its_rule(lie, trial, fault, rows, finding):
     observation = observe(trial, fault, rows, lie)
@@ -93,6 +106,20 @@ def test_a_lie_breaks_only_its_rule(lie, trial, fault, rows, finding):
     assert observation.wrong
     assert [line for line in observation.wrong if not re.search(finding, line)] == []
     assert evaluate([observation], [], unreached=[], problems=[]).verdict == "refuted"
+
+
+@pytest.mark.parametrize(
+    "run",
+    [
+        lambda: simulate(ALL_ALIVE, "kill", seed=1, kinds=(PUT, READ)),
+        lambda: simulated.simulate_over_time(FailureModel(3, mttf_s=30, mttr_s=15, seconds=10, seed=1)),
+        lambda: run_combination(plan_combinations(3, 1, 1, 0)[0], seed=1).problems,
+    ],
+    ids=["subset", "over time", "combination"],
+)
+def test_simulated_clusters_run_under_the_invariants_of_the_simulator(run):
+    with lies.hints_are_released_early():
+        assert "has released its hint" in str(run())
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from kvstore import write_failures
 from kvstore.errors import KvError, NoLeader, NoQuorum
 from kvstore.model import commands
 from kvstore.model.primitives import Level
+from kvstore.node.admission import proposals
 from kvstore.node.hinted import hints
 from kvstore.node.hinted.barrier import HintBarrier
 from kvstore.node.hinted.drains import Drains
@@ -143,6 +144,18 @@ def repetition_is_applied_again():
     return wrap(commands, "put", put)
 
 
+def dead_nodes_are_counted():
+    return mock.patch.object(Leadership, "count_voters_holding", lambda self, _index: 1 + len(self._voters))
+
+
+def only_the_leader_is_counted():
+    return mock.patch.object(Leadership, "count_voters_holding", return_value=1)
+
+
+def one_copy_is_called_a_majority():
+    return mock.patch.object(proposals, "majority", return_value=1)
+
+
 # -- sure reads
 
 
@@ -200,6 +213,10 @@ def one_is_not_synced():
             original(self, pending, ops, deadline)
 
     return wrap(LocalWrites, "write_all", on_write)
+
+
+def hints_are_released_early():
+    return wrap(hints.HintLog, "settle", lambda original, self, index, _durable_commit: original(self, index, index))
 
 
 def all_succeeds_if_a_voter_dies():

@@ -23,6 +23,7 @@ from kvjepsen.odds.results import Outcome
 from kvjepsen.odds.simulated import SIMULATION_ERRORS
 from kvjepsen.odds.write import ATTEMPT_ERRORS, failed_attempt
 from kvjepsen.run.setup import SetupFailed
+from kvjepsen.simulator.invariants.raft import observe_processes
 from kvjepsen.simulator.liveness import ADMIT_S
 from kvstore.model.primitives import Level
 from kvstore.raft.context import RaftSettings
@@ -74,6 +75,7 @@ def run_combination(combination: Combination, seed: int) -> Result:
     cluster_seed = f"{seed} {combination.id}"
     with closing(SimCluster(names, seed=cluster_seed, settings=RaftSettings(), segment_bytes=SEGMENT_BYTES)) as cluster:
         cluster.periodic_checks = True
+        observe_processes(cluster)
         trial = _Trial(cluster, combination)
         try:
             cluster.run(trial.run())

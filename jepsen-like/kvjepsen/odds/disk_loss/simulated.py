@@ -8,6 +8,7 @@ from unittest import mock
 from kvjepsen.odds.disk_loss.trial import DiskLoss, Result, observe, write_with_known_holders
 from kvjepsen.odds.plan import NodeFailure, node_names
 from kvjepsen.odds.simulated import SIMULATION_ERRORS, SimulatedCluster
+from kvjepsen.simulator.invariants.raft import observe_processes
 from kvstore.encryption.cipher import KEY_BYTES
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.encryption.keys import KeyRing
@@ -42,6 +43,7 @@ def simulate_disk_loss(loss: DiskLoss, seed: int) -> Result:
     with ExitStack() as clusters:
         cluster = clusters.enter_context(closing(SimCluster(node_names(loss.n), seed=f"disk loss {seed}")))
         cluster.vaults = dict.fromkeys(cluster.names, vault)
+        observe_processes(cluster)
         serving = loss.survivors
         try:
             cluster.start_all()
@@ -72,6 +74,7 @@ def _recover(old: SimCluster, survivors: Sequence[str], began_ms: int, rng: rand
 
     new = SimCluster([name], seed=f"{old.seed} recovered")
     new.vaults[name] = vault
+    observe_processes(new)
     new.jump_clock(name, elapsed_ms)
     with mock.patch.object(new_cluster, "lock_directory", nullcontext):  # it would lock a real directory
         new_cluster.recover(new.disks[name], state, DATA_DIR, bootstrap_of(new.config(name)), rng, vault)
