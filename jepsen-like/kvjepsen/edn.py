@@ -6,6 +6,7 @@ become their text. A tag such as `#object` is dropped, since histories hold arbi
 
 import json
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
@@ -100,4 +101,10 @@ def _scalar(text: str) -> Any:
 def _map(elements: list[Any]) -> dict[str, Any]:
     if len(elements) % 2:
         raise ValueError("a map has a key without a value")
-    return dict(zip(map(as_text, elements[::2]), elements[1::2], strict=True))
+
+    keys = elements[::2]
+    # Other keys than keywords can differ in what this reader drops, such as a tag.
+    keywords = [key for key in keys if isinstance(key, str) and key.startswith(":")]
+    if repeated := [keyword for keyword, count in Counter(keywords).items() if count > 1]:
+        raise ValueError(f"a map has {repeated[0]} twice")
+    return dict(zip(map(as_text, keys), elements[1::2], strict=True))

@@ -5,6 +5,9 @@ Jepsen stores the operations of a test in three files:
     history.edn   {:process 0, :type :ok, :f :cas, :value [1 2]}
     history.txt   0 :ok :cas [1 2], and an error if there is one
     jepsen.log    the same after the logger's name, among other messages
+
+The order of the lines is the order of events. Tests add members of their own to a map, so unknown ones are ignored, but
+those that a verdict needs must be there.
 """
 
 import re
@@ -20,6 +23,8 @@ NumberedLines = Iterator[tuple[int, bytes]]
 _EVENTS: Final = (":invoke", ":ok", ":fail", ":info")
 _REGISTER_FUNCTIONS: Final = (":read", ":write", ":cas", ":delete")
 _PORCUPINE_FUNCTIONS: Final = {":get": "read", ":put": "write", ":append": "append"}
+_MEMBERS: Final = (":process", ":type", ":f", ":value", ":error", ":key", ":index", ":time")
+_OUT_OF_ORDER: Final = "the lines must be in the order of events, so logs cannot be joined one after the other"
 
 _EDN_START: Final = re.compile(r"\s*(;|[\[(]?\s*(\{|#[a-z]|$))")
 _TYPE: Final = "(?:invoke|ok|fail|info)"
@@ -28,6 +33,7 @@ _COLUMNS: Final = rf"(?P<process>[0-9]+|{_NAMED_PROCESS})\s+(?P<type>:\S+)\s+(?P
 _TXT_LINE: Final = re.compile(rf"^\s*{_COLUMNS}")
 _LOGGER: Final = r"jepsen\.(?:util|print)(?::| -)?\s+"
 _LOG_LINE: Final = re.compile(_LOGGER + _COLUMNS)
+_LOG_TIME: Final = re.compile(r"(\d{4})-(\d\d)-(\d\d)[ T](\d\d):(\d\d):(\d\d)[,.](\d{3})")
 _FUNCTION: Final = rf"(?:{'|'.join(_REGISTER_FUNCTIONS)})(?!\S)"
 _DAMAGED_COLUMNS: Final = rf"(?:\S*\s+)?:?{_TYPE}\s+{_FUNCTION}"
 # A line that begins like this is an operation, even if the rest of it is damaged. None: no layout is known yet.
@@ -49,6 +55,16 @@ class _Event(NamedTuple):
     value: Any
     error: Any = None
     key: Any = None
+    position: Any = None  # its :index
+    time: Any = None
+
+    @property
+    def is_fault(self) -> bool:
+        """Whether a nemesis wrote it. Clients too may have names, and a test may have several nemeses."""
+        is_register_operation = self.f in _REGISTER_FUNCTIONS
+        if self.process in (":nemesis", NEMESIS):
+            return self.type == ":info" or not is_register_operation
+        return isinstance(self.process, str) and self.type == ":info" and not is_register_operation
 
 
 def parse_jepsen(lines: NumberedLines) -> Iterator[Line]:
@@ -58,12 +74,10 @@ def parse_jepsen(lines: NumberedLines) -> Iterator[Line]:
     if first is None:
         return
     _, first_text = first
-    if "\r" in first_text.strip():  # all further operations would be taken for the error of the first
-        raise ValueError("its lines end in a carriage return alone: convert them to line feeds")
     read_events = _edn_events if _EDN_START.match(first_text) else _text_events
 
     has_keys = None
-    for event in read_events(chain([first], texts)):
+    for event in _in_order(read_events(chain([first], texts))):
         line = _jepsen_line(event)
         if line.type in ("invoke", "ok"):
             if has_keys not in (None, line.key is not None):
@@ -74,15 +88,46 @@ def parse_jepsen(lines: NumberedLines) -> Iterator[Line]:
 
 def parse_porcupine(lines: NumberedLines) -> Iterator[Line]:
     """The events of a key-value history. In these stores "" and absent are the same."""
-    for event in _edn_events((number, raw.decode()) for number, raw in lines):
+    for event in _in_order(_edn_events((number, raw.decode()) for number, raw in lines)):
         if event.key is None:
             raise ValueError("there is no :key")
         f = _PORCUPINE_FUNCTIONS.get(edn.as_text(event.f))
         if f is None:
             raise ValueError(f"cannot use :f {edn.as_text(event.f)}")
 
-        value = event.value or ("" if f == "append" else None)
+        value = event.value
+        if value in ("", None):
+            value = "" if f == "append" else None
         yield Line(event.number, 0, event.process, _type_of(event), f, key=edn.as_text(event.key), value=value)
+
+
+def _in_order(events: Iterator[_Event]) -> Iterator[_Event]:
+    """Pass `events` on, unless their indices or times contradict the order of their lines.
+
+    In Jepsen's own files time goes back a little, because a thread reads the clock before it appends its event. But an
+    operation that follows another in the file cannot have ended before that one began.
+    """
+    last_position = None
+    latest: _Event | None = None  # of the invocations that have been completed, the one with the latest time
+    running: dict[str, tuple[_Event, _Event | None]] = {}  # by process: its invocation, and `latest` at that line
+
+    for event in events:
+        if isinstance(event.position, int) and event.position >= 0:  # Jepsen writes -1 for none
+            if last_position is not None and event.position <= last_position:
+                raise ValueError(f":index is {event.position} after {last_position}: {_OUT_OF_ORDER}")
+            last_position = event.position
+
+        if isinstance(event.time, int) and event.time >= 0 and not event.is_fault:
+            process = edn.as_text(event.process)
+            if event.type == ":invoke":
+                running[process] = (event, latest)
+            elif process in running:
+                invocation, earlier = running.pop(process)
+                if earlier is not None and event.time < earlier.time:
+                    raise ValueError(f"by its time, it ended before line {earlier.number} began: {_OUT_OF_ORDER}")
+                if latest is None or invocation.time > latest.time:
+                    latest = invocation
+        yield event
 
 
 def _edn_events(lines: Iterator[tuple[int, str]]) -> Iterator[_Event]:
@@ -99,7 +144,22 @@ def _edn_events(lines: Iterator[tuple[int, str]]) -> Iterator[_Event]:
         if not isinstance(fields, dict) or not fields.keys() >= {":process", ":type", ":f"}:
             raise ValueError("not an EDN map with :process, :type and :f")
         event_number = max(line_number, event_number + 1)  # it must rise, even if a line has several events
-        yield _Event(event_number, *(fields.get(f":{name}") for name in _Event._fields[1:]))
+        event = _Event(event_number, *map(fields.get, _MEMBERS))
+        if not event.is_fault:
+            _check_members(event, fields)
+        yield event
+
+
+def _check_members(event: _Event, fields: dict[str, Any]) -> None:
+    """Refuse a map whose value or key would be taken for nil, because it has another name."""
+    for name in fields.keys() - _MEMBERS:
+        if (meant := f":{name.lower().removeprefix(':')}") in _MEMBERS and meant not in fields:
+            raise ValueError(f"it has {name} in place of {meant}")
+
+    is_result = event.type == ":ok" and event.f in (":read", ":get")
+    is_argument = event.type == ":invoke" and event.f in (":write", ":cas", ":put", ":append")
+    if (is_result or is_argument) and ":value" not in fields:
+        raise ValueError(f"there is no :value, only {', '.join(fields)}")
 
 
 def _text_events(lines: Iterator[tuple[int, str]]) -> Iterator[_Event]:
@@ -114,14 +174,18 @@ def _text_events(lines: Iterator[tuple[int, str]]) -> Iterator[_Event]:
                 raise ValueError("not a line of Jepsen's")  # its operation would count as unfinished
             continue
 
-        process, event, f, rest = match.groups()
+        process, event_type, f, rest = match.groups()
         if _JOINED_OPERATION.search(rest):
             raise ValueError("not a line of Jepsen's: it has two operations")
-        if process.startswith(":"):  # such as :nemesis, whose values need not be EDN
-            yield _Event(number, process, event, f, rest.strip())
+
+        stamp = _LOG_TIME.search(text, endpos=match.start())
+        time = int("".join(stamp.groups())) if stamp else None  # it is only compared
+        event = _Event(number, int(process) if process.isdecimal() else process, event_type, f, rest.strip(), time=time)
+        if event.is_fault:  # its value need not be EDN
+            yield event
         else:
-            value, error = edn.read_first(rest.strip() or "nil")
-            yield _Event(number, int(process), event, f, value, error.strip() or None)
+            value, error = edn.read_first(event.value or "nil")
+            yield event._replace(value=value, error=error.strip() or None)
 
 
 def _layout_of(text: str) -> re.Pattern[str] | None:
@@ -135,12 +199,13 @@ def _layout_of(text: str) -> re.Pattern[str] | None:
 
 def _jepsen_line(event: _Event) -> Line:
     f = edn.as_text(event.f).removeprefix(":")
-    if isinstance(event.process, str):
+    if event.is_fault:
         return Line(event.number, 0, NEMESIS, "info", f, value=event.value)
 
     line = Line(event.number, 0, event.process, _type_of(event), f)
     if event.f not in _REGISTER_FUNCTIONS:
-        raise ValueError(f"this is not a test of registers (:read, :write, :cas): it has the operation :{f}")
+        advice = ". For Porcupine's histories, use --format porcupine-kv" if f":{f}" in _PORCUPINE_FUNCTIONS else ""
+        raise ValueError(f"this is not a test of registers (:read, :write, :cas): it has the operation :{f}{advice}")
 
     # A failure says only that nothing happened, so its error is left out: some of ours say more.
     if line.type == "info":
@@ -154,7 +219,7 @@ def _jepsen_line(event: _Event) -> Line:
 
 
 def _type_of(event: _Event) -> Event:
-    if event.type not in _EVENTS or type(event.process) is not int:
+    if event.type not in _EVENTS or type(event.process) not in (int, str):
         raise ValueError(f"cannot use :type {edn.as_text(event.type)} with :process {edn.as_text(event.process)}")
     return cast(Event, event.type.removeprefix(":"))
 

@@ -4,11 +4,13 @@
     jepsen        history.edn, history.txt or jepsen.log of a register test (`foreign_formats`)
     porcupine-kv  one EDN map a line with :process :type :f :key :value; get, put and append; absent is ""
 
-Compressed files (gzip, lz4) are recognized by their first bytes. Files are read line by line, with a limit on the
-length of a line.
+Compressed files (gzip, lz4) are recognized by their first bytes. Files are read once, line by line, so a pipe
+will do. The length of a line is limited.
 """
 
 import gzip
+import io
+import re
 import zlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -25,6 +27,8 @@ from kvstore.util.text_files import NotText, without_mark
 
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 _LZ4_MAGIC: Final = b"\x04\x22\x4d\x18"
+_JSON_OBJECT_START: Final = re.compile(rb'\s*\{\s*"')
+_LEVELS: Final = (None, "", "one", "quorum", "all")
 
 
 class BadHistory(LocalError):
@@ -64,6 +68,10 @@ def _read_lines(path: Path) -> NumberedLines:
                 number += 1
                 if len(raw) > max_bytes:
                     raise BadHistory(f"{path}:{number}: a line of more than {max_bytes:,} bytes")
+                if number == 1:
+                    raw = without_mark(raw)
+                    if b"\r" in raw.strip():  # all further operations could be taken for the error of the first
+                        raise BadHistory(f"{path}:1: its lines end in a carriage return: convert them to line feeds")
                 if raw.strip():
                     yield number, raw
     except (EOFError, zlib.error, RuntimeError) as error:
@@ -75,12 +83,11 @@ def _read_lines(path: Path) -> NumberedLines:
         raise BadHistory(f"{path}: {error.strerror or error}") from error
 
 
-def _decompress(file: BinaryIO) -> BinaryIO:
-    magic = file.read(4)
-    file.seek(len(magic) - len(without_mark(magic)))  # rewind, but skip a byte order mark
-    if magic[:2] == _GZIP_MAGIC:
+def _decompress(file: io.BufferedReader) -> BinaryIO:
+    head = file.peek(len(_LZ4_MAGIC))
+    if head.startswith(_GZIP_MAGIC):
         return cast(BinaryIO, gzip.GzipFile(fileobj=file))
-    if magic == _LZ4_MAGIC:
+    if head.startswith(_LZ4_MAGIC):
         return lz4.frame.open(file, "rb")
     return file
 
@@ -89,8 +96,13 @@ _decode_line: Final = msgspec.json.Decoder(Line).decode
 
 
 def _parse_jsonl(lines: NumberedLines) -> Iterator[Line]:
-    for _, raw in lines:
+    for position, (_, raw) in enumerate(lines):
+        if position == 0 and not _JSON_OBJECT_START.match(raw):
+            raise ValueError("each line must be one JSON object. For EDN or a log of Jepsen, add --format jepsen")
+
         line = _decode_line(raw)
+        if (line.level and line.level.lower()) not in _LEVELS:
+            raise ValueError(f"the level {line.level!r} is not one, quorum or all")
         if line.key is not None and line.key_base64 is not None:
             raise ValueError("give key or key_base64, not both")
         yield line

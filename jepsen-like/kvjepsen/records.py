@@ -41,7 +41,7 @@ GONE: Final = "lease_gone"
 PENDING: Final = "pending"  # the error of the `info` with which a write at ONE is acknowledged
 
 
-class Line(msgspec.Struct):
+class Line(msgspec.Struct, forbid_unknown_fields=True):
     """One line of a history file (docs/reference/history-format.md).
 
     `i` is the line's index, and `f` its operation, such as "read". In an `invoke` line, `revision` is the revision that
@@ -195,6 +195,8 @@ class Pairing:
         if line.level:
             line.level = line.level.lower()
         t_ns = line.t_ns if timed else None
+        if line.process in (NEMESIS, OBSERVER) and line.type != "info" and line.f in ("read", "write", "cas"):
+            raise ValueError(f"the process {line.process!r} is reserved, and cannot {line.f}: give it another name")
         if line.process == NEMESIS:
             self.history.faults.append(FaultEvent(line.i, t_ns, line.f, line.node, line.value))
         elif line.process == OBSERVER:

@@ -152,7 +152,8 @@ def check(history: Path, form: str, model: str, seconds_per_key: float) -> int:
     """Check whether a recorded HISTORY is linearizable, key by key.
 
     Prints linearizable, not-linearizable or unknown (exit code 0, 1 or 5; 7 if the file cannot be read). The smallest
-    set of operations that cannot be ordered goes to standard error. Files may be compressed with gzip or lz4.
+    set of operations that cannot be ordered goes to standard error. HISTORY may be compressed with gzip or lz4,
+    and - is standard input.
 
     Model register has read, write, compare-and-set and delete; model kv adds append. Keys with other
     operations are left out: the verdict says nothing about them, and a second line counts them.
@@ -162,7 +163,7 @@ def check(history: Path, form: str, model: str, seconds_per_key: float) -> int:
     from kvjepsen.checking.verdict import Verdict
     from kvjepsen.formats import read_history
 
-    recorded = read_history(history, form)
+    recorded = read_history("/dev/stdin" if str(history) == "-" else history, form)
     key_count = len(recorded.by_key())
     left_out = checker.keys_outside_models(recorded)
     if len(left_out) == key_count:

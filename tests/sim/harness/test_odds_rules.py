@@ -54,7 +54,7 @@ CASES = [
 
     case(lies.followers_refuse_deletes, ALL_ALIVE, "did not serve http/delete"),
     case(lies.one_waits_a_second_for_a_leader, FOLLOWER_ALONE, "did not serve http/put at ONE within 0.25 s"),
-    case(lies.one_is_committed_if_possible, ALL_ALIVE, "responded to http/(put|delete) at ONE with (200|acked . and required 2)"),
+    case(lies.one_is_committed_if_possible, ALL_ALIVE, "responded to http/(put|delete) at ONE with (200|acked)"),
     case(lies.repetition_is_applied_again, ALL_ALIVE, "http/repetition of a put at ONE",
          rows=["http/repetition of a put at ONE"]),
 

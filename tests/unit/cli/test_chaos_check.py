@@ -1,10 +1,16 @@
 """`kv chaos check`: verdict, exit code, JSON output and the readable violation window."""
 
+import codecs
+import gzip
 import json
+import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
+import lz4.frame
 import pytest
 from click.testing import CliRunner
 
@@ -14,7 +20,7 @@ from kvjepsen.checker import Linearizability, check
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.records import Recorder
 from tests.support.cli.golden_output import check_golden
-from tests.support.commands import ROOT, kv
+from tests.support.commands import ROOT, environment, kv
 from tests.support.harness.histories import history, op
 from tests.support.long_cases import long_after
 
@@ -135,7 +141,7 @@ def test_key_that_exceeds_the_time_limit_gives_unknown(tmp_path: Path) -> None:
         3,
         [
             (["nowhere.jsonl"], 7, "nowhere.jsonl: No such file or directory"),
-            ([str(ROOT / "Makefile")], 7, "Makefile:1: JSON is malformed"),
+            ([str(ROOT / "Makefile")], 7, "Makefile:1: each line must be one JSON object"),
             (
                 [str(ROOT / "jepsen-like/corpus/kv/c01-ok.txt"), "--format", "jepsen"],
                 7,
@@ -262,3 +268,36 @@ def test_every_other_operation_of_the_format_is_left_out_and_named(tmp_path):
         path = history_with_a_second_key(tmp_path / "history.jsonl", function)
         done = CliRunner().invoke(cli, ["chaos", "check", path], standalone_mode=False)
         assert f"left out 1 that no model covers ({function!r})" in done.stdout
+
+
+@pytest.mark.parametrize("pack", [bytes, gzip.compress, lz4.frame.compress], ids=["plain", "gzip", "lz4"])
+def test_history_is_read_from_a_pipe(violating_history, pack):
+    reader, writer = os.pipe()
+    os.write(writer, pack(codecs.BOM_UTF8 + violating_history.read_bytes()))
+    os.close(writer)
+
+    done = CliRunner().invoke(cli, ["chaos", "check", f"/dev/fd/{reader}"], standalone_mode=False)
+    os.close(reader)
+
+    assert (done.return_value, done.stdout) == (1, "not-linearizable\n")
+
+
+def test_dash_is_standard_input(violating_history):
+    command = [sys.executable, "-m", "kvcli", "chaos", "check", "-"]
+    done = subprocess.run(command, input=violating_history.read_bytes(), env=environment(), capture_output=True)
+
+    assert done.stdout == b"not-linearizable\n"
+
+
+@pytest.mark.parametrize("name", ["jepsen-etcd/etcd_002.log", "kv/c01-ok.txt"])
+def test_refusal_of_another_format_names_the_option_that_reads_it(name):
+    def run(*options):
+        arguments = ["chaos", "check", str(ROOT / "jepsen-like/corpus" / name), *options]
+        return CliRunner().invoke(cli, arguments, standalone_mode=False)
+
+    done = run()
+    for _ in range(2):  # Porcupine's histories are EDN too
+        if done.exception:
+            done = run(*re.search(r"--format \S+", str(done.exception))[0].split())
+
+    assert done.stdout == "linearizable\n"

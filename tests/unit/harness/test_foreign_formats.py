@@ -234,3 +234,73 @@ def test_lines_that_have_lost_their_line_feed_are_refused(tmp_path, layout, foll
 
     with pytest.raises(BadHistory, match="it has two operations"):
         read(tmp_path, first.rstrip() + last)
+
+
+@layouts
+@pytest.mark.parametrize("process", [":final", ":nemesis"])
+def test_stale_read_of_a_process_with_a_name_is_found(tmp_path, layout, process):
+    fault = (":clock-nemesis", ":info", ":bump", "nil")
+    events = [*succeeds(":write", "5"), fault, (process, ":invoke", ":read", "nil"), (process, ":ok", ":read", "4")]
+
+    history = read(tmp_path, layout(events))
+
+    assert check(history, "register").verdict is Verdict.INVALID
+    assert [fault.f for fault in history.faults] == ["bump"]
+
+
+def test_unknown_outcome_of_a_process_with_a_name_is_no_fault(tmp_path):
+    history = read(tmp_path, maps([('"c2"', ":invoke", ":write", "1"), ('"c2"', ":info", ":write", "1", ":timeout")]))
+
+    assert ([(op.process, op.error) for op in history.operations], history.faults) == ([("c2", "timeout")], [])
+
+
+@pytest.mark.parametrize("form", ["jepsen", "porcupine-kv"])
+@pytest.mark.parametrize(
+    ("old", "new", "problem"),
+    [
+        (":value 1", ":Value 1", ":1: it has :Value in place of :value"),
+        (":key", ":Key", ":1: it has :Key in place of :key"),
+        (":key", '"key"', ":1: it has key in place of :key"),
+        (":value 1", ":input 1", ":1: there is no :value, only .* :input"),
+        (":value 2", ":output 2", ":4: there is no :value, only .* :output"),
+        (":value 2", ":value 2 :value 1", ":4: a map has :value twice"),
+        (":index 3", ":index 2", ":4: :index is 2 after 2: the lines must be in the order of events"),
+    ],
+)
+def test_member_that_would_be_misread_is_refused(tmp_path, form, old, new, problem):
+    write, get = (":write", ":read") if form == "jepsen" else (":put", ":get")
+    text = maps([*succeeds(write, "1 :key 7"), *succeeds(get, "nil :key 7", "2 :key 7")])
+
+    with pytest.raises(BadHistory, match=problem):
+        read(tmp_path, text.replace(old, new), form)
+
+
+def test_further_members_are_ignored(tmp_path):
+    text = maps(succeeds(":write", '1 :node "n1" :Value 2')).replace(":index 0", ":index -1")
+    text = text.replace(":index 1", ":index -1")
+
+    assert [op.value for op in read(tmp_path, text).operations] == [1]
+
+
+def timed_map(process, event, time):
+    return f"{{:process {process}, :type {event}, :f :read, :value nil, :time {time}}}\n"
+
+
+def timed_log_line(process, event, time):
+    return f"2025-01-01 10:00:01,{time:03}\tINFO\tjepsen.print: {process}\t{event}\t:read\tnil\n"
+
+
+@pytest.mark.parametrize("timed", [timed_map, timed_log_line])
+def test_joined_logs_are_refused_but_time_may_go_back_a_little(tmp_path, timed):
+    def history(*spans):
+        pairs = (timed(at, ":invoke", began) + timed(at, ":ok", ended) for at, (began, ended) in enumerate(spans))
+        return read(tmp_path, "".join(pairs))
+
+    assert len(history((10, 20), (30, 40), (28, 30)).operations) == 3
+    with pytest.raises(BadHistory, match=":8: by its time, it ended before line 3 began"):
+        history((10, 20), (30, 40), (28, 30), (21, 29))
+
+
+def test_porcupine_value_zero_is_not_absent(tmp_path):
+    (put,) = read(tmp_path, maps(succeeds(":put", "0 :key 1")), "porcupine-kv").operations
+    assert put.value == 0

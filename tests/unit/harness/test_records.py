@@ -167,7 +167,10 @@ class TestBadFiles:
     @pytest.mark.parametrize(
         ("data", "where", "problem"),
         [
-            (b"nonsense\n", 1, "JSON is malformed"),
+            (b"nonsense\n", 1, "each line must be one JSON object"),
+            (line(Value=1), 1, "unknown field `Value`"),
+            (line(level="serializable"), 1, "the level 'serializable' is not one, quorum or all"),
+            (line(process="nemesis"), 1, "the process 'nemesis' is reserved"),
             (line() + b"[]\n", 2, "Expected `object`"),
             (line() + line(i=1, type="ok") + b'{"i":2', 3, "truncated"),
             (line(i="0"), 1, "Expected `int`, got `str` - at `$.i`"),
