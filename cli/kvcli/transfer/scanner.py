@@ -10,8 +10,8 @@ from kvstore.util.text_files import LINE_END, TYPOGRAPHIC_QUOTES, count_line_end
 
 # Concatenated files may have a byte order mark between them.
 _SPACE: Final = re.compile(r"[ \t\n\r\ufeff]*")
-# A line that is a comment (#, // or /* */) or a Markdown fence. But //name=value is a variable.
-_COMMENT: Final = re.compile(r"#|```\w*\s*$|//(?![^\s=]*\s*=)|// |/\*.*\*/\s*$")
+# A line that is a comment (#, // or /* */). But //name=value is a variable.
+_COMMENT: Final = re.compile(r"#|//(?![^\s=]*\s*=)|// |/\*.*\*/\s*$")
 
 
 class Number(str):
@@ -61,8 +61,8 @@ class Scanner:
                 return ""
 
     async def skip_comments(self) -> str:
-        """Like `peek`, but also skips lines that are comments or Markdown fences."""
-        while (first := await self.peek()) in ("#", "/", "`"):
+        """Like `peek`, but also skips lines that are comments."""
+        while (first := await self.peek()) in ("#", "/"):
             end = await self._line_end()
             if not _COMMENT.match(self._text, self._position, end):
                 break

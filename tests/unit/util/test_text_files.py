@@ -21,7 +21,7 @@ from kvstore.config.loading import ConfigError, load
 from kvstore.encryption.keys import BadKeys, KeySource
 from kvstore.tls.authority import make_ca, make_node
 from kvstore.tls.certificates import BadCertificates, client_context
-from kvstore.util.text_files import Decoder, NotText, first_line, text_of
+from kvstore.util.text_files import NotText, decoder_for, first_line, text_of
 
 FILE_ENCODINGS: dict[str, Callable[[str], bytes]] = {
     "as it should be": str.encode,
@@ -46,18 +46,23 @@ def test_text_is_the_same_however_it_was_saved(encode: Callable[[str], bytes]) -
     assert first_line(data) == text.splitlines()[0]
     assert first_line(data[:-3]) == text.splitlines()[0]
 
-    decoder = Decoder()
+    decoder = decoder_for(data[:4])
     byte_by_byte = "".join(decoder.decode(data[at : at + 1]) for at in range(len(data)))
     assert byte_by_byte + decoder.decode(b"", final=True) == text
 
 
 @pytest.mark.parametrize(
-    ("data", "message"), [("Käthe".encode("cp1252"), "is not UTF-8"), (b"\xff\xfea\x00\x00\xd8", "begins like UTF-16")]
+    ("data", "message"), [("Käthe".encode("cp1252"), "is not UTF-8"), (b"\xff\xfea\x00\x00\xd8", "nor valid UTF-16")]
 )
 def test_decoding_error_does_not_quote_the_content(data: bytes, message: str) -> None:
     with pytest.raises(NotText, match=message) as raised:
         text_of(data)
     assert "the" not in str(raised.value).split()
+
+
+def test_password_that_ends_within_a_character_is_not_shortened() -> None:
+    with pytest.raises(NotText):
+        first_line("passé".encode("cp1252"))
 
 
 def test_settings_passwords_and_keys_are_read(encode: Callable[[str], bytes], tmp_path: Path) -> None:
