@@ -181,7 +181,8 @@ def shell_assignment(name: str, value: str) -> str:
     if "\0" in value:
         raise ValueError("a variable cannot have a zero byte")
 
-    if _PLAIN.fullmatch(value):
+    has_command_path = value.startswith("=") or ":=" in value  # zsh expands =ls to /bin/ls there
+    if _PLAIN.fullmatch(value) and not has_command_path:
         return f"{name}={value}\n"
     if "'" not in value:
         return f"{name}='{value}'\n"

@@ -93,8 +93,8 @@ def build_store(operations, deadlines: bool) -> MemoryStore:
 
 async def export_and_import(source: MemoryStore, target: MemoryStore, form: str) -> None:
     async with serving(source) as reader, serving(target) as writer:
-        exporter = Exporter(form, b"", strict=True)
-        parts = [exporter.encode(part) async for part in exporter.parts(reader, b"", "quorum")]
+        exporter = Exporter(form, b"")
+        parts = [exporter.encode(part) async for part in reader.dump(b"")]
         file = b"".join(parts) + exporter.end()
 
         importer = Importer(writer, level="quorum", in_flight=4, give_up_s=60, progress=Progress("imported"))

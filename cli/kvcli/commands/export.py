@@ -1,5 +1,6 @@
 """`kv export`: write keys and their contents to a file, for `kv import` or other programs."""
 
+import io
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, BinaryIO
 
@@ -9,7 +10,7 @@ from kvcli import output
 from kvcli.help import completing
 from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, key_bytes, run_with_client
-from kvcli.transfer.output_files import in_place
+from kvcli.transfer.output_files import in_place, names_directory
 from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
@@ -27,22 +28,26 @@ if TYPE_CHECKING:
     type=Choice(["ndjson", "json", "env"]),
     default="ndjson",
     show_default=True,
-    help="ndjson: one line per key; json: one list; env: NAME='VALUE', for shells and containers.",
+    help="ndjson: one line per key; json: one list; env: NAME='VALUE', for shells.",
 )
-@click.option("--strings-only", is_flag=True, help="Only strings, without times to live, as kv 0.10 reads them.")
-@click.option("--strict", is_flag=True, help="Fail if the format cannot hold a key or its time to live.")
+@click.option("--strings-only", is_flag=True, help="Leave out other types than strings, and keys that expire.")
+@click.option("--strict", is_flag=True, help="With --strings-only: fail if there are such keys.")
 @click.option("--level", type=Choice(["one", "quorum"]), default="quorum", show_default=True, help="Consistency level.")
 @global_options
 def export(
     file: str, prefix: str, strip_prefix: str, form: str, strings_only: bool, strict: bool, level: "LevelName"
 ) -> None:
     """Write the keys of all types, with their deadlines, to FILE (- is standard output), sorted by key. 'kv import'
-    reads all formats. Held locks and elections are left out; a warning names what the format cannot hold.
+    reads all formats. Held locks and elections are left out. Format env holds only strings that do not expire: at
+    any other key it fails, and prints nothing.
 
     FILE appears only when it is complete, and only its owner can read it. Each key is as it was at one moment, but
     concurrent writes may or may not be included: 'kv snapshot save' copies all keys at once. On a terminal,
     control characters are escaped.
     """
+    if names_directory(file):
+        raise click.UsageError(f"FILE cannot be a directory: {file!r}. To export the keys below it, use --prefix.")
+
     from kvcli.transfer.exporter import Exporter
 
     strip = key_bytes(strip_prefix)
@@ -73,11 +78,15 @@ async def _export(
     from kvcli.display.progress import Progress
 
     escape = (output.visible if form == "env" else output.visible_json) if file.isatty() else None
+    # A shell would evaluate the first variables of an export that fails later.
+    variables = io.BytesIO()
+    target = variables if form == "env" else file
+
     with ExitStack() as stack:
         progress = None if quiet else stack.enter_context(Progress("exported"))
-        async for part in exporter.parts(client, prefix, level):
+        async for part in client.dump(prefix, level=level):
             data = exporter.encode(part)
-            file.write(data if escape is None else escape(data.decode()).encode())
+            target.write(data if escape is None else escape(data.decode()).encode())
             if data and progress is not None:
                 progress.advance(len(data), int(not part.more))  # a key counts with its last part
-    file.write(exporter.end())
+    file.write(variables.getvalue() + exporter.end())

@@ -1,8 +1,8 @@
 """`kv get`: read one value, or list keys by prefix."""
 
 import json
-from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator, Mapping
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -16,6 +16,7 @@ from kvcli.output import Mode, printable
 from kvstore import limits
 
 if TYPE_CHECKING:
+    from kvcli.transfer.typed_output import TypedOutput
     from kvstore.client import AsyncClient, LevelName, RangePage
     from kvstore.model.results import Record
 
@@ -71,6 +72,8 @@ def get(
     With --prefix, print one line per key: key, tab, value, with unprintable characters escaped (-o raw: only the
     values, without separators). Long lists are read in pages, all at one revision. They hold only strings, unless
     --all-types is given; with -o json that prints the lines of 'kv export'.
+
+    With -o json, a string that expires also has expires_at_ms, except at a past revision.
     """
     past = revision is not None or at is not None
     asks_for_freshness = level == "all" or max_staleness_ms is not None or min_revision is not None
@@ -101,9 +104,7 @@ def get(
     mode = settings().output
 
     async def show_range(client: "AsyncClient") -> int:
-        from kvcli.transfer.typed_output import TypedOutput
-
-        typed = TypedOutput(client, level, mode)
+        typed = _typed_output(client, level, mode)
         if all_types:
             if count_only:
                 await typed.count(name)
@@ -114,7 +115,8 @@ def get(
         if count_only:
             _count(await client.range(prefix=name, level=level, revision=revision, count_only=True), mode)
         else:
-            await show_pages(client.pages(prefix=name, limit=limit, revision=revision, level=level), keys_only, mode)
+            pages = client.pages(prefix=name, limit=limit, revision=revision, level=level)
+            await show_pages(pages, keys_only, mode, None if past else typed)  # the history has no deadlines
         if not past:
             await typed.mention_other_types(name)
         return Exit.OK
@@ -125,19 +127,27 @@ def get(
         )
         if record is None:
             return await _show_other_type(client, name, level, mode, default, past=past)
-        show_record(name, record, mode)
+
+        deadlines = {}
+        if mode is Mode.JSON and not past:
+            deadlines = await _typed_output(client, level, mode).deadlines([(name, record)])
+        show_record(name, record, mode, deadlines)
         return Exit.OK
 
     return run_with_client(show_range if prefix else show_key)
+
+
+def _typed_output(client: "AsyncClient", level: "LevelName", mode: Mode) -> "TypedOutput":
+    from kvcli.transfer.typed_output import TypedOutput
+
+    return TypedOutput(client, "quorum" if level == "all" else level, mode)
 
 
 async def _show_other_type(
     client: "AsyncClient", key: bytes, level: "LevelName", mode: Mode, default: str | None, *, past: bool
 ) -> int:
     """Print a key that has no string value: it is a collection, a stream, or absent. Returns the exit code."""
-    from kvcli.transfer.typed_output import TypedOutput
-
-    typed = TypedOutput(client, "quorum" if level == "all" else level, mode)
+    typed = _typed_output(client, level, mode)
     info = await typed.other_type(key)
     if info is None:
         return _show_absent(key, mode, default)
@@ -159,7 +169,7 @@ def _show_absent(key: bytes, mode: Mode, default: str | None) -> int:
 
     if default is not None:
         record = Record(key_bytes(default), create_revision=0, mod_revision=0, version=0, lease=0, stamp=ZERO_STAMP)
-        show_record(key, record, mode)
+        show_record(key, record, mode, deadlines={})
         return Exit.OK
 
     output.message(f"key '{printable(key, _KEY_CHARS_MAX)}' does not exist.")
@@ -183,16 +193,23 @@ def _revision_at(at: str) -> int:
     return revision
 
 
-def show_record(key: bytes, record: "Record", mode: Mode) -> None:
+def show_record(key: bytes, record: "Record", mode: Mode, deadlines: Mapping[bytes, int]) -> None:
     """Print the value of `key`, or its whole record, depending on `mode`."""
     if mode is Mode.JSON:
-        from kvstore.client.results import record_json
-
-        output.write_json(record_json(key, record))
+        output.write_json(_record_json(key, record, deadlines))
     elif mode is Mode.TABLE:
         output.write_rows(_COLUMNS, [_row(key, record)], mode)
     else:
         output.write_value(record.value, mode)
+
+
+def _record_json(key: bytes, record: "Record", deadlines: Mapping[bytes, int]) -> dict[str, Any]:
+    from kvstore.client.results import record_json
+
+    item = record_json(key, record)
+    if key in deadlines:
+        item["expires_at_ms"] = deadlines[key]
+    return item
 
 
 def _count(page: "RangePage", mode: Mode) -> None:
@@ -204,10 +221,12 @@ def _count(page: "RangePage", mode: Mode) -> None:
         output.write_line(str(page.count))
 
 
-async def show_pages(pages: "AsyncIterator[RangePage]", keys_only: bool, mode: Mode) -> None:
-    """Print the keys and values of all pages."""
+async def show_pages(
+    pages: "AsyncIterator[RangePage]", keys_only: bool, mode: Mode, typed: "TypedOutput | None"
+) -> None:
+    """Print the keys and values of all pages; in JSON also their deadlines, if `typed` is there to read them."""
     if mode is Mode.JSON:
-        await _list_json(pages, keys_only)
+        await _list_json(pages, keys_only, typed)
         return
 
     rows: list[list[str]] = []
@@ -225,19 +244,18 @@ async def show_pages(pages: "AsyncIterator[RangePage]", keys_only: bool, mode: M
         output.write_rows(_COLUMNS[:-1] if keys_only else _COLUMNS, rows, mode)
 
 
-async def _list_json(pages: "AsyncIterator[RangePage]", keys_only: bool) -> None:
+async def _list_json(pages: "AsyncIterator[RangePage]", keys_only: bool, typed: "TypedOutput | None") -> None:
     """Stream the JSON document, so that a long list is never held in memory."""
-    from kvstore.client.results import record_json
-
     cursor: str | None = None
     is_first_page = True
     separator = ""
     async for page in pages:
+        deadlines = {} if typed is None or keys_only else await typed.deadlines(page.records)
         if is_first_page:
             is_first_page = False
             output.write_bytes(b'{"revision": %d, "count": %d, "records": [' % (page.revision, page.count))
         for key, record in page.records:
-            item = record_json(key, record)
+            item = _record_json(key, record, deadlines)
             if keys_only:
                 item = {name: field for name, field in item.items() if not name.startswith("value")}
             output.write_bytes((separator + output.json_text(item)).encode())

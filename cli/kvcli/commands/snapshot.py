@@ -143,12 +143,10 @@ def get(file: str, key: str, prefix: bool, all_types: bool, config_path: str | N
         if all_types:
             await typed.listing(name)
         elif prefix:
-            await show_pages(reader.pages(name), keys_only=False, mode=mode)
+            await show_pages(reader.pages(name), keys_only=False, mode=mode, typed=typed)
             await typed.mention_other_types(name)
-            await typed.mention_times_to_live(reader.list_keys(name))
         elif (record := machine.get(name)) is not None:
-            show_record(name, record, mode)
-            await typed.mention_times_to_live(reader.list_keys(key=name))
+            show_record(name, record, mode, await typed.deadlines([(name, record)]))
         elif (info := await typed.other_type(name)) is not None:
             await typed.contents(info)
         else:

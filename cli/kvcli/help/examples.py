@@ -224,7 +224,7 @@ EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
         "export": (
             ("kv export all.ndjson", ""),
             ("kv export | kv import - --endpoints new:8480", "from one cluster to another"),
-            ("kv export --strip-prefix app/ --format env .env", "for shells and containers"),
+            ("kv export --strip-prefix app/ --format env .env", "for shells"),
         ),
         "snapshot": (
             ("kv snapshot save backup.kvsnap", ""),

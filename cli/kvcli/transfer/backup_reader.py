@@ -38,10 +38,17 @@ class BackupReader:
         return KeyCounts(*inventory.counts(self._machine, prefix, prefix_end(prefix)))
 
     async def list_keys(
-        self, prefix: bytes | None = None, *, key: bytes | None = None, level: str = ""
+        self,
+        prefix: bytes | None = None,
+        *,
+        key: bytes | None = None,
+        start: bytes | None = None,
+        end: bytes | None = None,
+        level: str = "",
     ) -> AsyncIterator[KeyInfo]:
         """The keys of all types."""
-        for position in inventory.positions(self._machine, *_range(prefix, key)):
+        bounds = _range(prefix, key) if start is None else (Position(start), end)
+        for position in inventory.positions(self._machine, *bounds):
             yield inventory.key_info_at(self._machine, position, None)
 
     async def dump(

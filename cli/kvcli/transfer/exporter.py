@@ -1,22 +1,20 @@
-"""Write the keys of a store in the formats of `kv export`, and account for what a format cannot hold."""
+"""Write the keys of a store in the formats of `kv export`, and refuse what a format cannot hold."""
 
 import json
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from kvcli.display.typed_keys import counted_types
 from kvcli.output import printable
-from kvcli.transfer.records import encode_line, now_ms
-from kvstore.errors import LocalError, RouteNotFound
-from kvstore.model.dumps import KeyPart, part_json
+from kvcli.transfer.records import encode_line, is_folder_entry, now_ms
+from kvstore.errors import LocalError
+from kvstore.model.dumps import KeyInfo, KeyPart, part_json
 from kvstore.util.env_files import shell_assignment
 from kvstore.util.plurals import plural
 
-if TYPE_CHECKING:
-    from kvstore.client import AsyncClient, LevelName
-
-_OLD_CLUSTER: Final = "the cluster is older than 0.11 and exports no collections, streams or times to live"
+# What etcd's clients see added to the id of a lease. `kvstore.etcd` has it too, but importing that loads protobuf.
+_ETCD_LEASES_FROM: Final = 1 << 60
 
 
 class NotExported(LocalError):
@@ -46,71 +44,45 @@ class RecordEncoder:
         return json.dumps(record, ensure_ascii=False).encode() + b"\n"
 
 
-def is_lock(part: KeyPart) -> bool:
-    """Whether the key holds or waits for a lock or an election: its name ends with its lease in hexadecimal."""
-    _, slash, suffix = part.key.rpartition(b"/")
-    return bool(part.lease and slash) and suffix.lstrip(b"0") == b"%x" % part.lease
+def is_lock(key: KeyPart | KeyInfo) -> bool:
+    """Whether the key holds or waits for a lock or an election: it is NAME/LEASE, with all 16 hexadecimal digits.
+
+    A shorter number says nothing: lease ids count from 1, as do the ids in many names.
+    """
+    if not key.lease:
+        return False
+    return key.key.endswith((b"/%016x" % key.lease, b"/%016x" % (key.lease + _ETCD_LEASES_FROM)))
 
 
 class Exporter:
-    """One export. `strings_only`: without other types and times to live. `strict`: raise NotExported at the first
-    loss, instead of counting it.
-    """
+    """One export. `strings_only` leaves out other types and keys that expire; with `strict` they are refused."""
 
     def __init__(self, form: str, strip: bytes, *, strings_only: bool = False, strict: bool = False) -> None:
         self._form = form
         self._strip = strip
-        self._strings_only = strings_only or form == "env"
-        self._strict = strict
+        self._holds_only_strings = strings_only or form == "env"
+        self._may_leave_out = strings_only and not strict
         self._encoder = RecordEncoder()
         self._started = False  # the opening bracket of a JSON list was written
         self.keys = 0
 
         # What `messages` reports.
-        self._old_cluster = False
         self._locks: list[bytes] = []
-        self._left_out: Counter[str] = Counter()  # keys, by type
-        self._without_ttl = 0
-
-    async def parts(self, client: "AsyncClient", prefix: bytes, level: "LevelName") -> AsyncIterator[KeyPart]:
-        """The contents of the keys with `prefix`; from an older cluster, its strings."""
-        received = False
-        try:
-            async for part in client.dump(prefix, level=level):
-                received = True
-                yield part
-            return
-        except RouteNotFound:
-            if received:
-                raise
-
-        # A cluster older than 0.11 has no route for dumps.
-        if self._strict:
-            raise NotExported(_OLD_CLUSTER)
-        self._old_cluster = True
-        async for key, record in client.scan(prefix=prefix, level=level):
-            yield KeyPart(key, "string", [record.value], lease=record.lease)
+        self._other_types: Counter[str] = Counter()
+        self._expiring = 0
+        self._has_folder_entry = False
 
     def encode(self, part: KeyPart) -> bytes:
         """The output for `part`; empty if it is left out. Raises NotExported."""
-        if not part.key.startswith(self._strip):
-            return b""
-        if is_lock(part):
-            self._locks.append(part.key)
-            return b""
-        if self._strings_only and part.type != "string":
-            self._refuse_if_strict(part, f"is a {part.type}")
-            self._left_out[part.type] += int(part.part == 0)  # a key counts with its first part
+        if not part.key.startswith(self._strip) or self._leaves_out(part):
             return b""
 
-        if (self._strings_only or self._old_cluster) and (part.ttl_ms or part.lease):
-            self._refuse_if_strict(part, "has a time to live")
-            self._without_ttl += 1
-            part = part._replace(ttl_ms=None)
-
+        name = part.key.removeprefix(self._strip)
+        if not name:
+            raise NotExported(f"'{printable(part.key, 200)}' would have no name: give --strip-prefix a shorter prefix")
         if not part.more:
             self.keys += 1
-        name = part.key[len(self._strip) :]
+
         if self._form == "env":
             return _variable(part.key, name, part.elements[0])
         line = self._encoder.line(part._replace(key=name))
@@ -127,15 +99,13 @@ class Exporter:
 
     def messages(self) -> list[str]:
         """What the export does not contain."""
-        messages = [f"warning: {_OLD_CLUSTER}"] if self._old_cluster else []
-        if self._left_out:
-            messages.append(
-                f"warning: left out {counted_types(self._left_out)}: {self._limiting_option} holds only strings"
-            )
-        if self._without_ttl:
-            messages.append(
-                f"warning: {plural(self._without_ttl, 'key')} with a time to live will not expire in a copy"
-            )
+        messages = []
+        if self._other_types:
+            messages.append(f"left out {counted_types(self._other_types)}")
+        if self._expiring:
+            messages.append(f"left out {plural(self._expiring, 'string')} with a time to live")
+        if self._has_folder_entry:
+            messages.append(f"left out 1 empty folder entry, '{printable(self._strip, 200)}'")
         if self._locks:
             messages.append(
                 f"left out {plural(len(self._locks), 'key')} of held locks or elections, such as "
@@ -143,13 +113,28 @@ class Exporter:
             )
         return messages
 
-    @property
-    def _limiting_option(self) -> str:
-        return "--format env" if self._form == "env" else "--strings-only"
+    def _leaves_out(self, part: KeyPart) -> bool:
+        """Whether `part` is left out, and counts it if so. Raises NotExported if that was not asked for."""
+        if is_lock(part):
+            self._locks.append(part.key)
+        elif part.key == self._strip and is_folder_entry(part):
+            self._has_folder_entry = True
+        elif self._holds_only_strings and part.type != "string":
+            self._refuse_loss(part, f"is a {part.type}")
+            self._other_types[part.type] += int(part.part == 0)  # a key counts with its first part
+        elif self._holds_only_strings and (part.ttl_ms or part.lease):
+            self._refuse_loss(part, "has a time to live")
+            self._expiring += 1
+        else:
+            return False
+        return True
 
-    def _refuse_if_strict(self, part: KeyPart, reason: str) -> None:
-        if self._strict:
-            raise NotExported(f"'{printable(part.key, 200)}' {reason}, which {self._limiting_option} cannot hold")
+    def _refuse_loss(self, part: KeyPart, reason: str) -> None:
+        if not self._may_leave_out:
+            raise NotExported(
+                f"'{printable(part.key, 200)}' {reason}, which this format cannot hold. "
+                "To leave such keys out, use --strings-only, without --strict."
+            )
 
 
 def _variable(key: bytes, name: bytes, value: bytes) -> bytes:

@@ -22,11 +22,19 @@ class Target(NamedTuple):
     path: str | None
 
 
+def names_directory(file: str) -> bool:
+    """Whether only a directory can have this name."""
+    return file.endswith(("/", "/."))
+
+
 @contextmanager
 def in_place(file: str) -> Iterator[Target]:
     """An output that replaces `file` when the block ends, and is removed on failure. Links are followed; - is standard
     output. Only the owner may read a file, because values may be secret.
     """
+    if names_directory(file):  # following links would drop the slash, and replace a file of that name
+        raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), file)
+
     descriptor = _descriptor(file)
     if descriptor is not None or (os.path.exists(file) and not os.path.isfile(file)):
         with _stream(file, descriptor) as stream:

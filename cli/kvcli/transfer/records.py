@@ -174,6 +174,14 @@ def _changes_meaning(item: dict[str, Any], name: str, *, has_deadline: bool) -> 
     return not (has_deadline or _EXPIRY_WORDS.isdisjoint(words))
 
 
+def is_folder_entry(part: KeyPart) -> bool:
+    """Whether `part` only stands for a folder, as Consul's web page makes them: `app/`, without a value.
+
+    Releases up to 0.20 exported it with an empty name if `app/` was stripped.
+    """
+    return part.key[-1:] in (b"/", b"") and part.type == "string" and part.elements == [b""]
+
+
 def encode_line(key: bytes, value: bytes) -> bytes:
     """Encode one line. The value stays text unless that is longer than base64 (which keeps lines within the limit) or
     could be mistaken for base64.

@@ -1,6 +1,6 @@
 """The output of `kv get` and `kv snapshot get` for keys of all types. Its JSON is that of `kv export`."""
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -11,11 +11,12 @@ from kvcli.transfer.exporter import RecordEncoder, is_lock
 from kvcli.transfer.records import now_ms
 from kvstore.errors import RouteNotFound
 from kvstore.model.dumps import KeyInfo, KeyPart, info_json
-from kvstore.util.plurals import plural
+from kvstore.model.primitives import successor
 
 if TYPE_CHECKING:
     from kvcli.transfer.backup_reader import BackupReader
     from kvstore.client import AsyncClient, LevelName
+    from kvstore.model.results import Record
 
 _CELL_CHARS: Final = 60
 
@@ -33,6 +34,7 @@ class TypedOutput:
         self._source = source
         self._level = level
         self._mode = mode
+        self._clock_ms = clock_ms
         self._encoder = RecordEncoder(clock_ms)
 
     async def other_type(self, key: bytes) -> KeyInfo | None:
@@ -48,13 +50,29 @@ class TypedOutput:
             if others := other_types(await self._source.count_keys(prefix, level=self._level)):
                 output.message(f"not included: {others} with this prefix. --all-types includes them.")
 
-    async def mention_times_to_live(self, keys: AsyncIterator[KeyInfo]) -> None:
-        """Warns that the JSON records of these strings, which `kv import` reads, lack their times to live."""
-        if self._mode is not Mode.JSON:
-            return
-        count = sum([1 async for info in keys if info.type == "string" and info.ttl_ms])
-        if count:
-            output.warn(f"the time to live of {plural(count, 'string')} is not included; --prefix --all-types has it")
+    async def deadlines(self, records: Sequence[tuple[bytes, "Record"]]) -> dict[bytes, int]:
+        """The `expires_at_ms` of those of these sorted strings that expire, for their JSON, which `kv import` reads.
+
+        A lock gets none, so that an import refuses it for its lease.
+        """
+        if self._mode is not Mode.JSON or not records:
+            return {}
+
+        (first, _), (last, _) = records[0], records[-1]
+        listing = self._source.list_keys(start=first, end=successor(last), level=self._level)
+        infos = {info.key: info async for info in listing if info.type == "string"}
+        now = self._clock_ms()
+
+        deadlines = {}
+        for key, record in records:
+            info = infos.get(key)
+            if info is None:
+                # It has ended since it was read, and must not return for ever. Only its node lists a pending write.
+                if record.mod_revision:
+                    deadlines[key] = now
+            elif info.ttl_ms and not is_lock(info):
+                deadlines[key] = now + info.ttl_ms
+        return deadlines
 
     async def contents(self, info: KeyInfo) -> None:
         """Prints the elements of one key."""

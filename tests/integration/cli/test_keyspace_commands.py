@@ -23,7 +23,8 @@ from kvcli.transfer.redis_source import parse_url
 from kvcluster.topology import free_ports
 from kvstore import limits
 from kvstore.client import AsyncClient, KeyPart
-from kvstore.errors import DeadlineExceeded, Forbidden, RouteNotFound
+from kvstore.errors import DeadlineExceeded, Forbidden
+from kvstore.etcd.records import LEASES_FROM
 from kvstore.model import commands, steps
 from kvstore.model.dumps import StreamEvent
 from kvstore.model.features import FEATURE_LEVEL, LEVEL
@@ -129,16 +130,26 @@ async def test_listing_strings_mentions_keys_of_other_types(kv) -> None:
     assert await kv("get '' --prefix --all-types --count-only") == ("7\n", "")
 
 
-@pytest.mark.parametrize("file_format", ["%016x", "%x"])
-async def test_export_contains_all_keys_except_held_locks(kv, store: MemoryStore, file_format: str) -> None:
+@pytest.mark.parametrize("first_lease", [0, LEASES_FROM], ids=["kv", "etcd"])
+async def test_export_contains_all_keys_except_held_locks(kv, store: MemoryStore, first_lease: int) -> None:
     apply(store, commands.put(b"leased", b"x", None, None, 0, 5 * HOUR_MS))
     expected = typed_values(store)
     lease = apply(store, commands.grant(HOUR_MS)).revision
-    apply(store, commands.put(b"nightly/" + file_format.encode() % lease, b"", None, None, lease))
+    apply(store, commands.put(b"nightly/%016x" % (first_lease + lease), b"", None, None, lease))
 
     assert "left out 1 key of held locks or elections, such as 'nightly/" in (await kv("export --strict file")).err
     await kv("import file --prefix copy/")
     assert typed_values(store, b"copy/") == expected
+
+
+@pytest.mark.parametrize("value", [b"ada", b""])
+@pytest.mark.parametrize("command", ["export", "get '' --prefix --all-types -o json"])
+async def test_key_that_is_numbered_like_its_lease_is_no_lock(kv, store: MemoryStore, command: str, value) -> None:
+    lease = apply(store, commands.grant(HOUR_MS)).revision
+    apply(store, commands.put(b"session/%x" % lease, value, None, None, lease))
+
+    out, err = await kv(command)
+    assert (f'"session/{lease:x}"' in out, err) == (True, "")
 
 
 async def test_importers_that_know_only_strings_refuse_the_new_records(kv) -> None:
@@ -150,29 +161,69 @@ async def test_importers_that_know_only_strings_refuse_the_new_records(kv) -> No
                 decode_item(record, file_format)
 
 
-@pytest.mark.parametrize("option", ["--format env", "--strings-only"])
-async def test_string_only_format_warns_and_fails_with_strict(kv, option: str) -> None:
-    out, err = await kv(f"export {option}")
-    assert len(out.splitlines()) == 2
-    assert "warning: left out 1 stream, 1 list, 1 zset, 1 set and 1 hash" in err
-    assert "warning: 1 key with a time to live will not expire" in err
-
-    assert "'events' is a stream" in (await kv(f"export {option} --strict file", code=Exit.INVALID)).err
-    assert (
-        "'session' has a time to live" in (await kv(f"export {option} --strict --prefix s file", code=Exit.INVALID)).err
-    )
+@pytest.mark.parametrize("options", ["--format env", "--strings-only --strict"])
+@pytest.mark.parametrize(("prefix", "cause"), [("e", "'events' is a stream"), ("s", "'session' has a time to live")])
+async def test_export_fails_at_a_key_that_its_format_cannot_hold(kv, options: str, prefix: str, cause: str) -> None:
+    assert cause in (await kv(f"export {options} --prefix {prefix} file", code=Exit.INVALID)).err
     assert not Path("file").exists()
 
 
-async def test_an_export_of_an_older_cluster_has_its_strings_and_warns(kv, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def route_not_found(*_, **__):
-        raise RouteNotFound("no such path in this API", read=True)
-        yield
+async def test_failed_export_of_variables_prints_none(kv, store: MemoryStore) -> None:
+    fill(store, KeyPart(b"a", "string", [b"1"]))
+    out, err = await kv("export --format env", code=Exit.INVALID)
+    assert (out, "use --strings-only" in err) == ("", True)
 
-    monkeypatch.setattr(AsyncClient, "dump", route_not_found)
-    out, err = await kv("export")
-    assert (len(out.splitlines()), "warning: the cluster is older than 0.11" in err) == (2, True)
-    await kv("export --strict", code=Exit.INVALID)
+
+@pytest.mark.parametrize(("form", "line"), [("env", "plain=1"), ("ndjson", '{"key": "plain", "value": "1"}')])
+async def test_strings_only_leaves_out_other_types_and_keys_that_expire(kv, store: MemoryStore, form, line) -> None:
+    apply(store, commands.put(b"leased", b"x", None, None, 0, HOUR_MS))
+
+    out, err = await kv(f"export --strings-only --format {form}")
+
+    assert out == line + "\n"
+    assert "left out 1 stream, 1 list, 1 zset, 1 set and 1 hash" in err
+    assert "left out 2 strings with a time to live" in err
+
+
+@pytest.mark.parametrize("name", ["config/", "config/."])
+async def test_name_of_a_directory_never_replaces_a_file(kv, name: str) -> None:
+    Path("config").write_text("precious")
+
+    assert "use --prefix" in (await kv(f"export {name}", code=Exit.USAGE)).err
+    assert "directory" in (await kv(f"snapshot save {name}", code=Exit.INTERNAL)).err
+    assert Path("config").read_text() == "precious"
+
+
+@pytest.mark.parametrize(("form", "line"), [("env", "PORT=1"), ("ndjson", '{"key": "PORT", "value": "1"}')])
+async def test_export_writes_no_key_without_a_name(kv, store: MemoryStore, form: str, line: str) -> None:
+    fill(store, KeyPart(b"app/", "string", [b""]), KeyPart(b"app/PORT", "string", [b"1"]))
+    command = f"export --strip-prefix app/ --format {form}"
+    assert await kv(command) == (line + "\n", "kv: left out 1 empty folder entry, 'app/'\n")
+
+    await kv("put app/ value")
+    assert "'app/' would have no name" in (await kv(command, code=Exit.INVALID)).err
+
+
+@pytest.mark.parametrize("read", ["session", "session --level all", "'' --prefix", "'' --prefix --level one"])
+async def test_json_of_get_keeps_a_deadline(kv, store: MemoryStore, read: str) -> None:
+    Path("file").write_text((await kv(f"get {read} -o json")).out)
+    await kv("import file --prefix copy/")
+
+    copied = typed_values(store, b"copy/")
+    assert copied.pop((b"session", "string")) == (b"ada", 10)
+    assert all(ttl is None for _, ttl in copied.values())
+
+
+async def test_key_that_expires_while_it_is_read_does_not_return(kv, store: MemoryStore, monkeypatch) -> None:
+    list_keys = AsyncClient.list_keys
+
+    def list_after_expiry(self, *arguments, **options):
+        apply(store, commands.delete(b"session"))
+        return list_keys(self, *arguments, **options)
+
+    monkeypatch.setattr(AsyncClient, "list_keys", list_after_expiry)
+    Path("file").write_text((await kv("get session -o json")).out)
+    assert json.loads((await kv("import file -o json")).out)["expired"] == 1
 
 
 async def test_an_import_replaces_other_types_and_skips_expired_keys(kv, store: MemoryStore) -> None:
@@ -302,7 +353,9 @@ async def test_backup_counts_keys_of_all_types_and_they_can_be_extracted(
         assert "7 keys (2 strings, 4 collections and 1 stream)" in (await kv(f"snapshot {command} backup")).out
     assert (await kv("snapshot get backup ranking")).out == "ada\t1.5\nbob\t2\n"
     assert "4 collections and 1 stream" in (await kv("snapshot get backup '' --prefix")).err
-    assert "the time to live of 1 string is not included" in (await kv("snapshot get backup session -o json")).err
+    deadline = json.loads((await kv("snapshot get backup session --prefix --all-types -o json")).out)["expires_at_ms"]
+    for read in ("session", "session --prefix"):
+        assert f'"expires_at_ms": {deadline}' in (await kv(f"snapshot get backup {read} -o json")).out
 
     Path("file").write_text((await kv("snapshot get backup '' --prefix --all-types -o json")).out)
     await kv("import file --prefix copy/")

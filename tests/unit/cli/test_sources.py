@@ -8,6 +8,7 @@ import json
 import os
 import random
 import re
+import shutil
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -89,7 +90,6 @@ SOURCES = {
     "a list of kv get": json.dumps(RECORDS, indent=1),
     "lines with comments": "# the shop\n// saved in May\n" + ndjson(KV_EXPORT) + "# end\n",
     "a list after a comment": "/* the shop */\n" + json.dumps(KV_EXPORT),
-    "pasted from Markdown": f"```json\n{ndjson(KV_EXPORT)}```\n",
     "dotenv": DOTENV,
 }
 FILE_ENCODINGS: dict[str, Callable[[str], bytes]] = {
@@ -172,6 +172,7 @@ async def test_sources_are_read_in_pieces_of_any_size(source: str, monkeypatch: 
             id="typographic quotes",
         ),
         pytest.param("key,value\na,1\n", "1: expected NAME=VALUE", id="csv"),
+        pytest.param(f"```json\n{ndjson(KV_EXPORT)}```\n", "1: expected NAME=VALUE", id="Markdown"),
         pytest.param("host;a=b\n", "1: expected NAME=VALUE", id="semicolons"),
         pytest.param('"{""key"":""a"",""value"":""1""}"\n', "1: expected NAME=VALUE", id="json in csv"),
         pytest.param("A='1\n", "1: the quote is not closed", id="unclosed quote"),
@@ -393,6 +394,13 @@ async def test_exported_variable_is_read_back_by_import_config_and_a_shell(value
     assert env_files.read(file) == {"A": value, "B": "1"}
     script = ["sh", "-c", '. "$0"; printf %s "$A"', file]
     assert await asyncio.to_thread(subprocess.check_output, script) == value.encode()
+
+
+@pytest.mark.skipif(not shutil.which("zsh"), reason="needs zsh")
+@pytest.mark.parametrize("value", ["=ls", "a:=ls", "a=ls", "~", "a:~"])
+def test_zsh_reads_an_exported_variable_unchanged(value: str) -> None:
+    script = env_files.shell_assignment("A", value) + 'printf %s "$A"'
+    assert subprocess.check_output(["zsh", "-fc", script], text=True) == value
 
 
 @pytest.mark.parametrize("end", ["\r\n", "\r"])
