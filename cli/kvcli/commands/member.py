@@ -241,12 +241,6 @@ def _describe_survivor(survivor: "Survivor", last_write_ms: int) -> None:
         output.continued("its data had diverged from that of the other members")
     for damage in survivor.damage:
         output.continued(f"passed over {damage}")
-    for name, log in (("journal", survivor.log), ("hint log", survivor.hints)):
-        if log.may_lack_last_segment:
-            output.warn(
-                f"the {name} of {survivor.path} may lack its last segment, because its file last-* is missing or "
-                "outdated. If this is a copy, compare it with the original"
-            )
 
 
 def _describe_result(state: "RecoveredState") -> None:

@@ -24,6 +24,7 @@ from kvstore.model import commands
 from kvstore.model.membership import Configuration, Member
 from kvstore.node.base.directory import DIVERGED_MARKER_PREFIX, IDENTITY_FILE, Identity, has_identity, read_identity
 from kvstore.node.hinted.records import DIRECTORY as HINTS_DIRECTORY
+from kvstore.node.recovery.end_markers import check_end_marker, writes_end_markers
 from kvstore.node.recovery.snapshot_origin import read_origin
 from kvstore.storage.disk import Disk
 from kvstore.storage.entry import REGULAR_ENTRY, EntryId, LogEntry
@@ -115,6 +116,7 @@ class MergedLog(NamedTuple):
 def read_survivor(disk: Disk, path: str, vault: Vault) -> Survivor:
     """Read a data directory. Raises Unrecoverable, WrongKey, and CorruptData for an unknown format."""
     journal = os.path.join(path, "journal")
+    hint_log = os.path.join(path, HINTS_DIRECTORY)
     with suppress_read_error(path):  # reported below, for each part
         if not has_identity(disk, path) and not has_segments(disk, journal):
             # An empty directory is refused too: it may be the mount point of the disk with the newest writes.
@@ -129,7 +131,11 @@ def read_survivor(disk: Disk, path: str, vault: Vault) -> Survivor:
 
     # Until its first start, a restored directory need not have journals.
     log = salvage_log(disk, journal, vault, must_exist=has_run)
-    hints = salvage_log(disk, os.path.join(path, HINTS_DIRECTORY), vault, must_exist=has_run)
+    hints = salvage_log(disk, hint_log, vault, must_exist=has_run)
+
+    if has_run and writes_end_markers(disk, os.path.join(path, IDENTITY_FILE)):
+        check_end_marker(disk, journal, log)
+        check_end_marker(disk, hint_log, hints)
 
     has_diverged = False
     with suppress_read_error(path, damage):

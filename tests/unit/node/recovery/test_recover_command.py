@@ -4,6 +4,8 @@ import errno
 import fcntl
 import os
 import random
+import shutil
+import tarfile
 from contextlib import closing
 from pathlib import Path
 from unittest import mock
@@ -21,6 +23,7 @@ from kvstore.node.base.directory import Bootstrap, DirectoryInUse, lock_director
 from kvstore.node.recovery import log_replay, new_cluster
 from kvstore.storage.disk import OsDisk
 from kvstore.storage.entry import REGULAR_ENTRY
+from kvstore.storage.segments import SegmentFiles
 from tests.support.store.backups import busy_machine, write_backup
 from tests.support.store.vaults import line
 
@@ -40,6 +43,7 @@ def write_member(name, keys, vault=NO_KEYS, term=1):
         journal.set_term(term, None)
         for index, key in enumerate(keys, 2):
             journal.append(REGULAR_ENTRY + encode([put(key.encode(), b"v")], Stamp(1_000, 0, "n1", 0)), index, term)
+            journal.sync()
         journal.sync()
 
 
@@ -161,9 +165,62 @@ def test_damaged_backup_is_refused(tmp_path, capfd):
     assert not Path("new").exists()
 
 
-@pytest.mark.parametrize(("folder", "name"), [("journal", "journal"), ("intents", "hint log")])
-def test_copy_without_its_end_marker_gets_a_warning(capfd, folder, name):
+def end_marker(folder="journal"):
+    (marker,) = Path("n1", folder).glob("last-*")
+    return marker
+
+
+@pytest.mark.parametrize("folder", ["journal", "intents"])
+def test_copy_without_its_end_marker_is_recovered_only_if_the_loss_is_accepted(capfd, folder):
     write_member("n1", "a")
-    next(Path("n1", folder).glob("last-*")).unlink()
-    assert recover("n1") == 0
-    assert f"the {name} of n1 may lack its last segment" in capfd.readouterr().err
+    end_marker(folder).unlink()
+
+    assert recover("n1") == 7
+    assert f"n1/{folder}: the last segment may be missing" in capfd.readouterr().err
+    assert not Path("new").exists()
+
+    assert recover("n1", "--skip-bad-entries") == 0
+    assert recovered_keys() == "a"
+
+
+@pytest.mark.parametrize("identity", [None, "{"], ids=["missing", "damaged"])
+def test_copy_of_an_unknown_release_needs_its_end_marker(identity):
+    write_member("n1", "a")
+    end_marker().unlink()
+    Path("n1/identity.json").unlink()
+    if identity:
+        Path("n1/identity.json").write_text(identity)
+
+    assert recover("n1") == 7
+
+
+def test_directory_of_a_release_without_end_markers_is_recovered():
+    with tarfile.open(Path(__file__).parents[3] / "golden/releases/0.12.0/journal.tar.xz") as archive:
+        archive.extractall("old")
+    (identity,) = Path("old").rglob("identity.json")
+    assert not list(Path("old").rglob("last-*"))
+
+    assert recover(str(identity.parent)) == 0
+
+
+def test_interrupted_copy_over_an_older_one_is_refused():
+    write_member("n1", [f"{number:04}" * 500 for number in range(100)])
+    *_, before_last, last = sorted(Path("n1/journal").glob("*.seg"))
+    last.unlink()
+    end_marker().rename(f"n1/journal/last-{int(before_last.stem) - 1}-{64 << 10}")
+
+    assert recover("n1") == 7
+
+
+def test_crash_before_the_end_marker_names_a_new_segment_loses_nothing():
+    set_end_marker = SegmentFiles.set_end_marker
+
+    def crash_at_second_segment(files, sequence, size):
+        if sequence == 2:
+            shutil.copytree("n1", "crashed")
+        set_end_marker(files, sequence, size)
+
+    with mock.patch.object(SegmentFiles, "set_end_marker", crash_at_second_segment):
+        write_member("n1", [f"{number:04}" * 500 for number in range(40)])
+
+    assert recover("crashed") == 0
