@@ -32,7 +32,14 @@ from kvstore.http.server import HttpServer
 from kvstore.model.lineage import founding
 from kvstore.model.results import ClusterView
 from kvstore.node.base.alarms import CERTIFICATES, ENCRYPTION_KEYS, Alarm
-from kvstore.node.base.directory import DataDirectory, Identity, bootstrap_of, lock_directory, open_directory
+from kvstore.node.base.directory import (
+    DataDirectory,
+    Identity,
+    bootstrap_of,
+    has_identity,
+    lock_directory,
+    open_directory,
+)
 from kvstore.node.membership.joining import fetch_bootstrap, must_join
 from kvstore.node.node import Node
 from kvstore.node.recovery.backup_schedule import Schedule, ScheduledBackups
@@ -73,9 +80,8 @@ SWITCH_S = 0.0005
 # When a node first logs that it waits for other members, and how often it repeats that.
 MISSING_AFTER_S = 2.0
 MISSING_EVERY_S = 10.0
-OPEN_ADVICE = (
-    "Other machines can reach this node's client ports. Unless auth is enabled they can read and change every key: "
-    "see kv auth enable, or give --tls-client-auth required."
+AUTH_DISABLED_ADVICE = (
+    "auth_required does not undo 'kv auth disable': every client may do everything until 'kv auth enable'"
 )
 MISSING_ADVICE = (
     "This directory is empty, so it votes only once all founders of a new cluster have connected. Start "
@@ -87,8 +93,8 @@ MISSING_ADVICE = (
 def run(config: ServerConfig, etcd_socket: socket.socket | None = None) -> int:
     """Serve until SIGTERM or SIGINT, and return the exit code.
 
-    That is 0, 3 (an address is taken), 7 (the data is corrupt, in use or too new) or 8 (an internal failure).
-    `etcd_socket` listens at `listen_etcd` already; see kvstore.runtime.early_listener.
+    That is 0, 2 (a wrong setting), 3 (an address is taken), 7 (the data is corrupt, in use or too new) or 8 (an
+    internal failure). `etcd_socket` listens at `listen_etcd` already; see kvstore.runtime.early_listener.
     """
     set_up_logging(level=config.log_level, format=config.log_format)
     # SIGHUP must not end a node that is still starting. Not SIG_IGN, which child processes would inherit.
@@ -190,7 +196,7 @@ class Server:
             if path and read_by_everybody(path):
                 log.warning("key_readable_by_everybody", key=path, advice="chmod 600")
         tls = protocols.certificates(config)
-        loopback_listeners = await reachability.check(config)
+        await reachability.check(config)
 
         key_source = KeySource(config.encryption_key_file, config.encryption_key_command)
         if key_source:
@@ -198,6 +204,11 @@ class Server:
         else:
             vault = NO_KEYS
             keys_digest = b""
+
+        # Whether an existing cluster has auth is known only once it has a leader; see `_enable_auth`.
+        is_founder = not config.join and not has_identity(OsDisk(), config.data_dir)
+        if is_founder:
+            config.check_root_can_log_in()
 
         bootstrap = bootstrap_of(config)
         if must_join(config, OsDisk()):
@@ -211,9 +222,6 @@ class Server:
         authenticator = self._start_auth()
         if tls is not None:
             self._start_certificate_reloads(tls)
-        exposed_protocols = config.listeners.keys() - loopback_listeners - {"peer"}
-        if config.open_to_all and not authenticator.enabled and exposed_protocols:
-            log.warning("clients_need_no_certificate", advice=OPEN_ADVICE)
         etcd_url = await self._start_protocols(opened.identity, authenticator, tls)
 
         await self._start_node(opened.identity, member, tls, etcd_url)
@@ -298,10 +306,25 @@ class Server:
 
         if config.auth_required and awaits_auth(self._node.auth):
             password = first_start.read_root_password(config.root_password_file)
-            self._run_until_closed(
-                first_start.enable_auth(authenticator, lambda: self._node.engine.leads, password, config.initial_users)
-            )
+            self._run_until_closed(self._enable_auth(authenticator, password))
+        elif config.auth_required and not self._node.auth.enabled:
+            log.warning("auth_is_disabled", advice=AUTH_DISABLED_ADVICE)
         return authenticator
+
+    async def _enable_auth(self, authenticator: Authenticator, password: str | None) -> None:
+        """Enables auth unless the cluster has it already. Stops the node rather than lock root out."""
+        config = self._config
+        try:
+            await first_start.enable_auth(
+                authenticator,
+                lambda: self._node.engine.leads,
+                password,
+                config.initial_users,
+                config.check_root_can_log_in,
+            )
+        except ConfigError as error:
+            log.error("cannot_start", error=str(error))
+            self._stop(error.exit_code)
 
     def _start_certificate_reloads(self, tls: CertificateReloader) -> None:
         monitoring.publish_tls(self._metrics, tls)

@@ -47,26 +47,36 @@ def read_root_password(path: str) -> str | None:
 
 
 async def enable_auth(
-    gate: Authenticator, leads: Callable[[], bool], password: str | None, users: Sequence[str]
+    gate: Authenticator,
+    leads: Callable[[], bool],
+    password: str | None,
+    users: Sequence[str],
+    check_other_login: Callable[[], None] = lambda: None,
 ) -> None:
-    """Returns once auth has been enabled, by this node or another. `password` is root's; `users` are created first."""
+    """Returns once auth has been enabled, by this node or another. `password` is root's; `users` are created first.
+
+    `check_other_login` is called if root would be left without a known password. What it raises keeps auth off.
+    """
     while awaits_auth(gate.store.auth):
         try:
             if leads():
-                await _enable(gate, password, users)
+                await _enable(gate, password, users, check_other_login)
         except KvError as error:
             log.warning("auth_not_enabled_yet", error=str(error))
             await asyncio.sleep(_RETRY_S)
         await asyncio.sleep(_POLL_S)
 
 
-async def _enable(gate: Authenticator, password: str | None, users: Sequence[str]) -> None:
+async def _enable(
+    gate: Authenticator, password: str | None, users: Sequence[str], check_other_login: Callable[[], None]
+) -> None:
     store = gate.store
     auth = await store.view(queries.users_and_roles(), timeout_s=_TIMEOUT_S)
     if not awaits_auth(auth):
         return
 
     if password is None and not (ROOT in auth.users and auth.users[ROOT].password):
+        check_other_login()
         password = secrets.token_urlsafe()  # root must have one; it logs in by certificate, and can set another
     for user in sorted(set(users) - auth.users.keys()):
         await store.write(commands.auth(USER_ADD, user, b""), timeout_s=_TIMEOUT_S)

@@ -118,8 +118,35 @@ class ServerConfig:
             raise ConfigError(
                 f"{setting}: {address} can be reached from other machines, and without TLS anyone who reaches it can "
                 "read and change every key. Use a loopback address; or give the node a certificate (tls_cert, tls_key, "
-                "tls_ca; kv cert makes some); or set insecure_bind (--insecure-bind) on a network in which everyone is "
-                "trusted"
+                "tls_ca; kv cert makes some) and auth_required; or set insecure_bind (--insecure-bind) on a network in "
+                "which everyone is trusted"
+            )
+
+    def check_client_access(self) -> None:
+        """Raises ConfigError if the settings leave it open who may use a client port that other machines reach.
+
+        This is no part of `load`, because a restore loads the same settings and opens no port.
+        """
+        if self.auth_required or self.tls_client_auth == "required" or self.insecure_bind:
+            return
+        for setting, address in self._client_listeners():
+            if not address.is_loopback:
+                raise ConfigError(
+                    f"{setting}: {address} can be reached from other machines, and TLS alone lets anyone read and "
+                    "change every key. Set auth_required (--auth-required); if the cluster already runs without auth, "
+                    "first create its users and run 'kv auth enable', or its applications are locked out. Or set "
+                    "tls_client_auth to required; or set insecure_bind (--insecure-bind) on a network in which "
+                    "everyone is trusted"
+                )
+
+    def check_root_can_log_in(self) -> None:
+        """Raises ConfigError if `auth_required` would enable auth with no way in for root. It matters only to a cluster
+        in which root has no password yet.
+        """
+        accepts_certificates = self.tls and self.tls_client_auth != "none"
+        if self.auth_required and not self.root_password_file and not accepts_certificates:
+            raise ConfigError(
+                "auth_required: root could not log in; give root_password_file, or use client certificates"
             )
 
     @property
@@ -131,12 +158,6 @@ class ServerConfig:
     def tls(self) -> bool:
         """Whether every listener uses TLS."""
         return bool(self.tls_cert)
-
-    @property
-    def open_to_all(self) -> bool:
-        """Whether remote clients are admitted without a certificate, although TLS is on."""
-        has_remote_clients = any(setting != "listen_peer" for setting, _ in self._reachable())
-        return self.tls and self.tls_client_auth != "required" and has_remote_clients
 
     @property
     def listeners(self) -> dict[str, Address]:
@@ -221,11 +242,6 @@ class ServerConfig:
         if not self.auth_required and (self.root_password_file or self.initial_users):
             setting = "root_password_file" if self.root_password_file else "initial_users"
             raise ConfigError(f"{setting}: has no effect without auth_required")
-        accepts_certificates = self.tls and self.tls_client_auth != "none"
-        if self.auth_required and not self.root_password_file and not accepts_certificates:
-            raise ConfigError(
-                "auth_required: root could not log in; give root_password_file, or use client certificates"
-            )
 
     def _check_timing(self) -> None:
         if self.election_ms_min <= 3 * self.heartbeat_ms:

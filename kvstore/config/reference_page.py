@@ -35,7 +35,8 @@ What must fit together:
 - `tls_cert`, `tls_key` and `tls_ca` are given together or not at all. They are read again when their content changes,
   and on SIGHUP ([TLS](../operations/tls.md)).
 - Without TLS, `listen` and all `listen_*` settings are loopback addresses unless `insecure_bind`
-  is true.
+  is true. With TLS, a client listener on another address needs `auth_required`, `tls_client_auth = "required"`
+  or `insecure_bind`.
 
 ## As a file
 

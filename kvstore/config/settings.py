@@ -277,8 +277,8 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "true|false",
         False,
         switch,
-        "Allow non-loopback addresses without TLS. Any host that reaches the ports can then read and change every "
-        "key, so use it only on a trusted network.",
+        "Allow non-loopback addresses without TLS or auth. Any host that reaches the ports can then read and change "
+        "every key, so use it only on a trusted network.",
     ),
     _setting(
         "allowed_hosts",

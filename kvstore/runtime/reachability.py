@@ -20,9 +20,9 @@ log = structlog.get_logger("kvstore.server")
 _LOOKUP_S_MAX: Final = 2.0
 
 
-async def check(config: ServerConfig) -> set[str]:
-    """The protocols that listen on loopback only. Logs a warning for each that is not meant to. Raises ConfigError if
-    that keeps the other members out.
+async def check(config: ServerConfig) -> None:
+    """Logs a warning for each protocol that listens on loopback only, and is not meant to. Raises ConfigError if that
+    keeps the other members out.
     """
     listeners = config.listeners
     resolved = await _resolve_all(address.host for address in listeners.values())
@@ -46,7 +46,6 @@ async def check(config: ServerConfig) -> set[str]:
 
     if config.peers or config.join:
         _check_advertised_peer(config)
-    return loopback
 
 
 def _check_advertised_peer(config: ServerConfig) -> None:

@@ -62,6 +62,7 @@ def serve(config_path: str | None, **flags: Any) -> int:
     from kvstore.runtime.early_listener import listen_early
 
     config = load(flags, os.environ, config_path)
+    config.check_client_access()
     stop_signals.exit_at_once()
 
     if not os.path.isabs(config.data_dir):  # such as the default, which may be inside a project

@@ -2,7 +2,8 @@
 #
 #   docker compose -f cluster/deploy/docker/compose.yml up --build
 #
-# There is no TLS and no auth: every program on this machine can read and change every key.
+# There is no TLS and no auth: every program on this machine can read and change every key. KV_ALLOWED_HOSTS keeps
+# the pages of web sites out.
 #
 # tests/e2e/operations/test_named_nodes.py runs three nodes with these names, variables and health checks. The file is not
 # tested with Docker itself.
@@ -41,6 +42,7 @@ services:
     hostname: n1
     environment:
       KV_NAME: n1
+      KV_ALLOWED_HOSTS: n1
       KV_LISTEN: n1:8480
       KV_LISTEN_PEER: n1:8481
       KV_PEERS: n1=n1:8481,n2=n2:8481,n3=n3:8481
@@ -53,6 +55,7 @@ services:
     hostname: n2
     environment:
       KV_NAME: n2
+      KV_ALLOWED_HOSTS: n2
       KV_LISTEN: n2:8480
       KV_LISTEN_PEER: n2:8481
       KV_PEERS: n1=n1:8481,n2=n2:8481,n3=n3:8481
@@ -65,6 +68,7 @@ services:
     hostname: n3
     environment:
       KV_NAME: n3
+      KV_ALLOWED_HOSTS: n3
       KV_LISTEN: n3:8480
       KV_LISTEN_PEER: n3:8481
       KV_PEERS: n1=n1:8481,n2=n2:8481,n3=n3:8481

@@ -1,4 +1,4 @@
-# Three nodes with TLS. First build an image (cluster/deploy/docker/Dockerfile), and make the certificates. Set
+# Three nodes with TLS and auth. First build an image (cluster/deploy/docker/Dockerfile), and make the certificates. Set
 # `ns` to the namespace of your kubectl context:
 #
 #   ns=default
@@ -22,16 +22,15 @@
 #
 #   sh cluster/deploy/kubernetes/restart.sh
 #
-# AS IT STANDS, EVERY CLIENT THAT REACHES THE PODS MAY READ AND WRITE. To refuse anonymous clients from the start, set
-# KV_AUTH_REQUIRED below to "true" before the first `kubectl apply`. Log in as root with its certificate, and create a user
-# for each application (docs/operations/auth.md):
+# Anonymous clients are refused. Log in as root with its certificate, and create a user for each application
+# (docs/operations/auth.md):
 #
 #   kubectl port-forward service/kvstore 8480 &
 #   export KV_ENDPOINTS=https://localhost:8480 KV_CACERT=certs/ca.pem KV_CERT=certs/client-root.pem KV_KEY=certs/client-root-key.pem
 #   kv status
 #
-# If the pods are running already, enable auth before you set the variable. Otherwise the restart stalls at its first pod
-# until you do, and the other pods stay open:
+# IF YOUR PODS ALREADY RUN WITHOUT AUTH, this file locks every application out. Before you apply it, create their users, give
+# them their credentials, and run:
 #
 #   kv auth enable
 #
@@ -154,7 +153,7 @@ spec:
             - {name: KV_TLS_CERT, value: "/tls/node-$(KV_NAME).pem"}
             - {name: KV_TLS_KEY, value: "/tls/node-$(KV_NAME)-key.pem"}
             - {name: KV_TLS_CA, value: /tls/ca.pem}
-            - {name: KV_AUTH_REQUIRED, value: "false"}
+            - {name: KV_AUTH_REQUIRED, value: "true"}
             - {name: KV_LOG_FORMAT, value: json}
           ports:
             - {name: http, containerPort: 8480}

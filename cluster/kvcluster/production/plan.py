@@ -216,6 +216,7 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
         for name in self.members:
             try:
                 config = parse_settings(self.node_settings(name))
+                config.check_root_can_log_in()
             except ConfigError as error:
                 raise PlanError(f"{name}: {error}") from None
             for protocol, setting in LISTEN_SETTINGS.items():

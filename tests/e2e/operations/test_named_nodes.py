@@ -33,9 +33,11 @@ def test_the_nodes_of_the_compose_file_become_healthy_and_fail_over(hosts: list[
 def test_a_running_stateful_set_gets_auth_and_a_fourth_pod_as_its_instructions_say(hosts, tmp_path) -> None:
     pods = StatefulSet(hosts, tmp_path)
     root = pods.root | {"KV_ENDPOINTS": "https://localhost:8480"}
+    pods.variables |= {"KV_AUTH_REQUIRED": "false", "KV_INSECURE_BIND": "true"}
     pods.start(0, 1, 2)
 
     hosts[0].run(*pods.command("kv auth enable"), env=root | {"KV_NEW_PASSWORD": "root's password"})
+    del pods.variables["KV_INSECURE_BIND"]
     pods.roll_out("KV_AUTH_REQUIRED", "true")
 
     hosts[0].run("sh", "-ec", manual_commands("kv member add kvstore-3").partition("kubectl")[0], env=root)
@@ -50,7 +52,6 @@ def test_a_running_stateful_set_gets_auth_and_a_fourth_pod_as_its_instructions_s
 
 def test_the_pods_of_the_stateful_set_serve_only_known_users_at_all_names(hosts: list[Host], tmp_path: Path) -> None:
     pods = StatefulSet(hosts, tmp_path)
-    pods.variables["KV_AUTH_REQUIRED"] = "true"
     pods.start(0, 1, 2)
     anonymous = pods.anonymous
     root = pods.root

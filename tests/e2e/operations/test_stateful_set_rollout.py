@@ -37,8 +37,7 @@ class Operator:
         return done.stderr if code else done.stdout
 
     def set_replicas(self, count):
-        with_auth = MANIFEST.replace('KV_AUTH_REQUIRED, value: "false"', 'KV_AUTH_REQUIRED, value: "true"')
-        self.manifest.write_text(with_auth.replace("replicas: 3", f"replicas: {count}"))
+        self.manifest.write_text(MANIFEST.replace("replicas: 3", f"replicas: {count}"))
 
     def pod_uids(self):
         return self.run("kubectl get pods -o 'jsonpath={.items[*].metadata.uid}'").split()

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from kvcli import main
 from kvcluster.topology import free_ports
 from kvstore.auth.first_start import read_root_password
 from kvstore.client import AsyncClient
@@ -16,6 +17,7 @@ from tests.support.servers.http_server import HttpConnection
 from tests.support.steady import PATIENCE_S, STEADY, eventually
 
 PASSWORD = "correct horse"
+WITHOUT_AUTH = {"auth_required": False, "root_password_file": "", "initial_users": ""}
 Start = Callable[..., Awaitable[Server]]
 
 
@@ -96,6 +98,44 @@ async def test_auth_disabled_by_an_administrator_stays_disabled_after_restart(st
         assert (await anonymous.auth_status())["auth_revision"] == revision
 
 
+async def test_cluster_that_has_auth_needs_no_password_file(start: Start) -> None:
+    server = await start("n1", **WITHOUT_AUTH)
+    async with client_of(server) as anonymous:
+        await anonymous.enable_auth(PASSWORD)
+    await server.close()
+
+    server = await start("n1", root_password_file="")
+
+    async with client_of(server, user="root", password=PASSWORD) as root:
+        assert [user["name"] for user in await root.users()] == ["root"]
+
+
+async def test_new_cluster_does_not_lock_root_out(start: Start, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="root could not log in"):
+        await start("n1", root_password_file="")
+    assert not (tmp_path / "n1").exists()
+
+
+async def test_existing_cluster_without_auth_stops_rather_than_lock_root_out(start: Start) -> None:
+    await (await start("n1", **WITHOUT_AUTH)).close()
+
+    server = await start("n1", root_password_file="")
+    assert await asyncio.wait_for(server.until_stopped(), PATIENCE_S) == ConfigError.exit_code
+    await server.close()
+
+    async with client_of(await start("n1"), user="root", password=PASSWORD) as root:
+        await root.put("k", "v")
+
+
+def test_serve_refuses_tls_alone_on_the_network_before_it_creates_anything(tmp_path: Path, capfd) -> None:
+    tls = [f"--tls-{name}={tmp_path}/missing.pem" for name in ("cert", "key", "ca")]
+
+    assert main.run(["serve", "--listen=0.0.0.0:0", f"--data-dir={tmp_path}/data", *tls]) == 2
+
+    assert "auth_required" in capfd.readouterr().err
+    assert not (tmp_path / "data").exists()
+
+
 async def test_short_password_aborts_startup(start: Start, tmp_path: Path) -> None:
     (tmp_path / "password").write_text("short\n")
     with pytest.raises(ConfigError, match="a password must have 8 to"):
@@ -105,12 +145,11 @@ async def test_short_password_aborts_startup(start: Start, tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        pytest.param({"auth_required": True}, "root could not log in", id="no root password"),
         pytest.param({"initial_users": "a"}, "no effect without auth_required", id="users without auth"),
         pytest.param({"auth_required": True, "initial_users": "a b"}, "not the name of a user", id="invalid user"),
     ],
 )
-def test_settings_that_would_lock_root_out_or_do_nothing_are_refused(settings: dict[str, object], message: str) -> None:
+def test_settings_that_are_invalid_or_do_nothing_are_refused(settings: dict[str, object], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         load(settings)
 

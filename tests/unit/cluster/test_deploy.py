@@ -254,6 +254,7 @@ def test_the_nodes_of_the_compose_file_are_each_others_peers() -> None:
         variables = service["environment"]
         assert set(variables) <= VARIABLES
         assert (variables["KV_NAME"], service["hostname"]) == (name, name)
+        assert variables["KV_ALLOWED_HOSTS"] == name  # without it, a listener on a name accepts any site's page
         assert variables["KV_LISTEN_PEER"] == f"{name}:8481"
         assert dict(peer.split("=") for peer in variables["KV_PEERS"].split(",")) == {
             other: services[other]["environment"]["KV_LISTEN_PEER"] for other in services
@@ -316,6 +317,7 @@ def test_stateful_set_manifests_are_consistent() -> None:
 
     variables = {variable["name"]: variable.get("value", "") for variable in container["env"]}
     assert set(variables) <= VARIABLES
+    assert variables["KV_AUTH_REQUIRED"] == "true"
     assert variables["KV_LISTEN_PEER"] == f"0.0.0.0:{ports['peer']}"
     assert variables["KV_LISTEN"] == f"0.0.0.0:{ports['http']}"
     assert any(variables["KV_DATA_DIR"].startswith(mount["mountPath"] + "/") for mount in container["volumeMounts"])

@@ -462,6 +462,7 @@ def test_members_are_named_after_their_hosts() -> None:
         pytest.param(["kv1"], ["backup_dir=/var/tmp/backups"], "hides /var/tmp", id="var tmp"),
         pytest.param(["kv1"], ["audit_log=//srv/../tmp/audit.log"], "hides /tmp", id="tmp"),
         pytest.param(["kv1"], ["backup_dir=/dev/shm/backups"], "do not survive a reboot", id="shared memory"),
+        pytest.param(["kv1"], ["tls_client_auth=none"], "root could not log in", id="no way in for root"),
         pytest.param(["kv1"], ["auth_required=false"], "cannot be set", id="fixed setting"),
         pytest.param(["kv1"], ["kv9:workers=1"], "there is no member kv9", id="unknown member"),
         pytest.param(["kv1"], ["listen=10.0.0.1:9000"], "must have the port 8480", id="other port"),

@@ -187,19 +187,21 @@ def test_ineffective_or_contradictory_tls_settings_are_refused():
     assert load(TLS_SETTINGS).tls_version_min == "1.3"
 
 
-@pytest.mark.parametrize(
-    ("given", "open_to_all"),
-    [
-        pytest.param({}, False, id="loopback"),
-        pytest.param({"listen": "0.0.0.0:9"}, True, id="http"),
-        pytest.param({"listen_redis": "0.0.0.0:9"}, True, id="redis"),
-        pytest.param({"listen_peer": "0.0.0.0:9"}, False, id="only peers"),
-        pytest.param({"listen": "0.0.0.0:9", "tls_client_auth": "none"}, True, id="no client certificates"),
-        pytest.param({"listen": "0.0.0.0:9", "tls_client_auth": "required"}, False, id="client certificates required"),
-    ],
-)
-def test_remote_access_without_a_client_certificate_is_detected(given, open_to_all):
-    assert load({**TLS_SETTINGS, **given}).open_to_all is open_to_all
+@pytest.mark.parametrize("client_auth", ["optional", "none"])
+@pytest.mark.parametrize("setting", ["listen", "listen_redis", "listen_sentinel", "listen_etcd"])
+def test_client_port_on_the_network_needs_more_than_tls(setting, client_auth):
+    given = {**TLS_SETTINGS, "tls_client_auth": client_auth, "listen_redis": "127.0.0.1:8", setting: "0.0.0.0:9"}
+    config = load(given)  # as a restore does
+
+    with pytest.raises(ConfigError, match=rf"^{setting}: 0\.0\.0\.0:9 .*first create its users and run"):
+        config.check_client_access()
+
+    for remedy in ({"auth_required": True}, {"tls_client_auth": "required"}, {"insecure_bind": True}):
+        load(given | remedy).check_client_access()
+
+
+def test_peer_port_on_the_network_needs_only_tls():
+    load({**TLS_SETTINGS, "listen_peer": "0.0.0.0:9"}).check_client_access()
 
 
 def test_redis_listener_is_off_by_default():
