@@ -3,6 +3,7 @@
     nodes       availability and outages if nodes fail independently
     zones       availability if whole zones fail too
     estimates   statistics of measurements
+    percentages how probabilities are printed
 
 All functions are pure, and raise ValueError for an argument outside its range. docs/internals/availability.md derives
 the formulas. This package imports only `kvstore.limits`.

@@ -15,6 +15,8 @@ _UNITS: Final = (
 )
 _SECONDS_OF_UNIT: Final = {name: seconds for seconds, names in _UNITS for name in names.split()}
 _TERM: Final = rf"(\d+(?:\.\d+)?) *({'|'.join(_SECONDS_OF_UNIT)})(?![a-z]) *"
+_PRINTED_UNITS_S: Final = {"d": 86_400.0, "h": 3_600.0, "min": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6}
+_DAYS_MAX: Final = 999
 
 
 def parse_seconds(text: str) -> float:
@@ -33,3 +35,14 @@ def parse_with_units(text: str) -> float | None:
     if re.fullmatch(f"(?:{_TERM})+", text) is None:
         return None
     return sum(float(number) * _SECONDS_OF_UNIT[unit] for number, unit in re.findall(_TERM, text))
+
+
+def duration(seconds: float, *, narrow: bool = True) -> str:
+    """A duration in its largest unit. If `narrow`, it has at most five characters, so 6.3min becomes 6min."""
+    if seconds > _DAYS_MAX * _PRINTED_UNITS_S["d"]:
+        return f">{_DAYS_MAX}d"
+    for unit, length_s in _PRINTED_UNITS_S.items():
+        if (count := seconds / length_s) >= 0.995:
+            has_decimal = count < 9.95 and not (narrow and unit == "min")
+            return f"{count:.1f}{unit}" if has_decimal else f"{count:.0f}{unit}"
+    return "0" if seconds == 0 else "<1us"

@@ -15,11 +15,13 @@ import click
 from kvcli import output
 from kvcli.commands.chaos_run import check_mutant, listed_mutants, reject_endpoints_flag
 from kvcli.display import odds_result
+from kvcli.display.odds_progress import LoggedProgress
 from kvcli.display.progress import Progress
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, output_mode
 from kvcli.parsing.odds_options import (
+    check_repair_options,
     check_zone_options,
     forbid_with,
     is_given,
@@ -94,9 +96,9 @@ def _chances(context: click.Context, parameter: click.Parameter, text: str) -> l
     help="Let nodes fail and recover at random for this long (virtual time with --simulate).",
 )  # fmt: skip
 @click.option("--mttf", type=Seconds(1), default=30.0, show_default=True, metavar="SECONDS",
-              help="Mean time to failure of a node, with --over-time.")  # fmt: skip
+              help="Mean time to failure, for P or --over-time.")  # fmt: skip
 @click.option("--mttr", type=Seconds(1), default=15.0, show_default=True, metavar="SECONDS",
-              help="Mean time to repair, with --over-time.")  # fmt: skip
+              help="Mean time to repair a node.")  # fmt: skip
 @click.option("--simulate", is_flag=True, help="Simulate clusters, for thousands of trials.")
 @click.option(
     "--combinations", type=click.IntRange(1, limits.ODDS_COMBINED_FAULTS_MAX), metavar="K",
@@ -124,6 +126,7 @@ def odds(
     from kvjepsen.mutants.odds import MUTANTS
     from kvjepsen.odds.plan import FailureModel, Layout, plan_trials
     from kvjepsen.odds.results import Results, lock_folder
+    from kvstore.availability.nodes import down_probability
 
     if mutant == "help":
         output.write_explained(*listed_mutants(MUTANTS), output_mode())
@@ -147,6 +150,10 @@ def odds(
 
     if over_time and fault != "kill":
         raise click.UsageError("--over-time supports only --fault kill.")
+    if not over_time:  # which has defaults for the two times, and may have trials with a --p of their own
+        check_repair_options()
+    if (is_given("--mttf") or is_given("--mttr")) and not is_given("--p"):
+        ps = [down_probability(mttf, mttr)]
     every_subset = exhaustive or not (trials or over_time)
     _check_trial_options(nodes, simulate, every_subset, failovers)
 
@@ -156,11 +163,9 @@ def odds(
         started_at = time.monotonic()
         earlier_observations = len(results.observations)
         with results.noting_setup_failure():
-            for stage, budget_s in _stages(planned, budget):
-                deadline = time.monotonic() + budget_s
-                _run_trials(stage, results, jobs, budget_s)
+            left_s = _run_plan(planned, results, jobs, budget)
             if failovers:
-                _time_failovers(results, max(nodes), failovers, deadline - time.monotonic())
+                _time_failovers(results, max(nodes), failovers, left_s)
             if over_time:
                 _run_over_time(results, [FailureModel(n, mttf, mttr, over_time, seed) for n in nodes])
 
@@ -239,7 +244,7 @@ def _try_combinations(
 
     with lock_folder(out):
         results = CombinationResults(out, seed, mutant)
-        with Progress("simulated", len(results.remaining(plan)), unit="combinations") as progress:
+        with _progress(True, len(results.remaining(plan)), "combinations") as progress:
             results.run(plan, jobs=jobs, budget_s=budget_s, each=progress.advance)
         document = results.document(plan, _command(budget_s))
         if out is not None:
@@ -273,7 +278,7 @@ def _try_disk_losses(
 
     with lock_folder(out):
         results = DiskLossResults(plan, out, seed=seed, simulated=simulate, mutant=mutant)
-        with Progress("simulated" if simulate else "ran", len(results.remaining), unit="trials") as progress:
+        with _progress(simulate, len(results.remaining), "trials") as progress:
             results.run(jobs=jobs, budget_s=budget_s, each=progress.advance, progress=output.message)
         document = results.document(_command())
         if out is not None:
@@ -289,35 +294,49 @@ def _write_report(out: Path, document: dict[str, Any], page: str) -> None:
     write_atomically(out / "odds.html", page)
 
 
-def _stages(planned: "list[Trial]", budget_s: float) -> "list[tuple[list[Trial], float]]":
-    """The trials to run one after the other, each group with its time limit."""
-    if is_given("--budget"):
-        return [(planned, budget_s)]
+def _run_plan(planned: "list[Trial]", results: "Results", jobs: int, budget_s: float) -> float:
+    """Run the deciding trials, then the other subsets, then the random trials. Return the time that is left."""
+    from kvjepsen.odds.scheduler import remaining_trials
 
-    # The default limits only the random trials. The verdict needs all others, and each has its own time limits.
-    chosen = [trial for trial in planned if trial.p is None]
-    drawn = [trial for trial in planned if trial.p is not None]
-    return [(chosen, math.inf), (drawn, budget_s)] if drawn else [(chosen, math.inf)]
+    remaining = remaining_trials(planned, results)
+    deciding = [trial for trial in remaining if trial.is_deciding]
+    others = [trial for trial in remaining if not trial.is_deciding]
+    stages = [deciding, others]
+    deadline = time.monotonic() + budget_s
+
+    with _progress(results.simulated, len(remaining), "trials") as progress:
+        # The default limits only the random trials. The verdict needs all others, and each has its own time limits.
+        if not is_given("--budget"):
+            for stage in (deciding, [trial for trial in others if trial.p is None]):
+                _run_trials(stage, results, jobs, math.inf, progress)
+            stages = [[trial for trial in others if trial.p is not None]]
+            deadline = time.monotonic() + (budget_s if any(trial.p is not None for trial in planned) else math.inf)
+
+        for stage in stages:
+            _run_trials(stage, results, jobs, deadline - time.monotonic(), progress)
+    return deadline - time.monotonic()
 
 
-def _run_trials(planned: "list[Trial]", results: "Results", jobs: int, budget_s: float) -> None:
-    from kvjepsen.odds.scheduler import remaining_trials, run_trials
+def _progress(simulated: bool, total: int, unit: str) -> Progress:
+    return LoggedProgress("simulated" if simulated else "ran", total, unit=unit)
 
-    verb = "simulated" if results.simulated else "ran"
-    with Progress(verb, len(remaining_trials(planned, results)), unit="trials") as progress:
-        if results.simulated:
-            from kvjepsen.odds.simulated import run_simulated_trials
 
-            run_simulated_trials(planned, results, jobs=jobs, budget_s=budget_s, each=progress.advance)
-        else:
-            from kvjepsen.odds.clusters import real_cluster_factory
+def _run_trials(planned: "list[Trial]", results: "Results", jobs: int, budget_s: float, progress: Progress) -> None:
+    if not planned or budget_s <= 0:
+        return
 
-            open_cluster = real_cluster_factory(results.fault, output.message, results.mutant)
-            asyncio.run(
-                run_trials(
-                    planned, results, open_cluster, jobs=jobs, budget_s=budget_s, each=lambda _: progress.advance()
-                )
-            )
+    if results.simulated:
+        from kvjepsen.odds.simulated import run_simulated_trials
+
+        run_simulated_trials(planned, results, jobs=jobs, budget_s=budget_s, each=progress.advance)
+    else:
+        from kvjepsen.odds.clusters import real_cluster_factory
+        from kvjepsen.odds.scheduler import run_trials
+
+        open_cluster = real_cluster_factory(results.fault, output.message, results.mutant)
+        asyncio.run(
+            run_trials(planned, results, open_cluster, jobs=jobs, budget_s=budget_s, each=lambda _: progress.advance())
+        )
 
 
 def _time_failovers(results: "Results", n: int, rounds: int, budget_s: float) -> None:

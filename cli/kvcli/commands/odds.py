@@ -12,7 +12,14 @@ from kvcli.exit_codes import Exit
 from kvcli.help.pages import command
 from kvcli.options import global_options, output_mode
 from kvcli.output import Mode
-from kvcli.parsing.odds_options import check_zone_options, forbid_with, layouts_option, require_with, share_option
+from kvcli.parsing.odds_options import (
+    check_repair_options,
+    check_zone_options,
+    forbid_with,
+    layouts_option,
+    require_with,
+    share_option,
+)
 from kvcli.parsing.seconds import Seconds
 from kvstore.limits import ODDS_NODES_MAX
 
@@ -89,8 +96,8 @@ def odds(
 ) -> int:
     """Estimate the availability of a cluster of n nodes, each down independently with probability P.
 
-    ONE, QUORUM and ALL are the availability of each level for a client that tries every node; DOWN/YEAR is that of
-    QUORUM. The DOCUMENTED FORMULA is the probability that no majority fails. Raft needs a majority
+    ONE, QUORUM and ALL are the availability of each level for a client that tries every node, and DOWN/YEAR its
+    downtime. The DOCUMENTED FORMULA is the probability that no majority fails. Raft needs a majority
     that is alive, so for even n that formula is too high. See docs/internals/availability.md in the repository.
 
     With --zones, each zone also fails as a whole, independently of other zones and of single nodes.
@@ -120,50 +127,57 @@ def odds(
 
     if plot is not None:
         odds_plot.draw(plot, document, target)
+
+    answer = None
+    if target is not None:
+        document["target"] = {"share": float(target), "reached_by": _reaching(target, document["rows"])}
+        answer = _answer_to_target(target, document)
+
     mode = output_mode()
     if mode in (Mode.JSON, Mode.RAW):
         output.write_json(document)
-    elif layouts:
-        odds_tables.print_layouts(document, mode)
+        if answer is not None:
+            output.message(answer)
     else:
-        odds_tables.print_sizes(document, mode)
-    return Exit.OK if target is None else _report_target(target, document)
+        odds_tables.print_odds(document, mode, answer)
+    return Exit.OK if target is None or document["target"]["reached_by"] else Exit.ABSENT
 
 
 def _check_options(mttf_s: float | None, failover_s: float | None) -> None:
     check_zone_options()
-    for flag in ("--mttf", "--mttr"):
-        forbid_with("--p", flag, "P is computed as MTTR / (MTTF + MTTR)")
+    check_repair_options()
     forbid_with("--failover", "--zones", "--zone-p does not say how often the leader's zone fails")
-    require_with("--mttf", "--mttr", "the mean time to repair a node, such as 1h")
-    require_with("--mttr", "--mttf", "the mean time to failure of a node, such as 30d")
     require_with("--failover", "--mttf", "which with --mttr gives the number of failovers")
     if mttf_s and failover_s and failover_s >= mttf_s:
         raise click.UsageError("--failover must be shorter than --mttf")
 
 
-def _report_target(target: Decimal, document: dict[str, Any]) -> int:
-    """Print which of the sizes or layouts reach `target`, and return the exit code."""
-    from kvcli.display.odds_tables import exact_percent, significant
+def _reaching(target: Decimal, rows: list[dict[str, Any]]) -> list[Any]:
+    """The sizes or layouts that reach `target`, the smallest first."""
     from kvstore.availability.nodes import YEAR_S
-    from kvstore.availability.zones import layout_name
+    from kvstore.availability.percentages import significant
 
     allowed_downtime = significant(float(1 - target))
-    reaching = [row for row in document["rows"] if significant(_quorum_downtime_s(row) / YEAR_S) <= allowed_downtime]
+    reaching = [row for row in rows if significant(_quorum_downtime_s(row) / YEAR_S) <= allowed_downtime]
     reaching.sort(key=lambda row: (row["n"], _quorum_downtime_s(row)))
+    return [row.get("zones", row["n"]) for row in reaching]
+
+
+def _answer_to_target(target: Decimal, document: dict[str, Any]) -> str:
+    from kvstore.availability.percentages import exact_percent
+    from kvstore.availability.zones import layout_name
 
     goal = f"{exact_percent(target)} at QUORUM"
     if "failover_s" in document:
         goal += ", counting failovers,"
+
+    reaching = document["target"]["reached_by"]
     has_zones = "zone_p" in document
     if not reaching:
-        output.message(f"{goal} is not reached by any of these {'layouts' if has_zones else 'cluster sizes'}")
-        return Exit.ABSENT
+        return f"{goal} is not reached by any of these {'layouts' if has_zones else 'cluster sizes'}"
     if has_zones:
-        output.message(f"{goal} is reached by {', '.join(layout_name(row['zones']) for row in reaching)}")
-    else:
-        output.message(f"{goal} needs at least n={reaching[0]['n']}")
-    return Exit.OK
+        return f"{goal} is reached by {', '.join(map(layout_name, reaching))}"
+    return f"{goal} needs at least n={reaching[0]}"
 
 
 def _quorum_downtime_s(row: dict[str, Any]) -> float:

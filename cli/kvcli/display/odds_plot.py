@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from kvcli.display.odds_tables import assumption, exact_percent
-from kvcli.help.sizes import duration
+from kvcli.display.odds_tables import assumption
 from kvcli.help.usage_errors import needs
 from kvstore.availability import YEAR_S, nines
+from kvstore.availability.percentages import exact_percent
 from kvstore.availability.zones import layout_name
+from kvstore.util.durations import duration
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

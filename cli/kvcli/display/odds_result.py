@@ -29,8 +29,15 @@ def print_availability(document: dict[str, Any], out: Path | None) -> None:
         output.write_line(f"- and {more:,} more, which the report and -o json list")
 
     shown = list(tables.count_tables(document))
-    if document["verdict"] != "refuted":  # the findings need the room
-        shown += tables.availability_tables(document["cells"])
+    answer = tables.answer_table(document)
+    if answer is not None and document["verdict"] != "refuted":  # the counts say more about a refutation
+        output.write_line("")
+        _write_wrapped([f"{summary.method(document)}.", f"{answer.title}:"])
+        output.write_rows(answer.columns, answer.rows, mode)
+        output.write_line(tables.ANSWER_NOTE)
+
+        _, *by_zone = shown
+        shown = [*by_zone, *tables.availability_tables(document["cells"])]
     for run in document["over_time"]:
         shown.append(tables.Table(tables.over_time_line(run), tables.OVER_TIME_COLUMNS, tables.over_time_rows([run])))
     for table in shown:

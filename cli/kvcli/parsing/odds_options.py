@@ -79,3 +79,11 @@ def check_zone_options() -> None:
     forbid_with("--nodes", "--zones", "a layout gives the number of nodes")
     require_with("--zones", "--zone-p", "the probability that a zone is down, such as 0.1%")
     require_with("--zone-p", "--zones", "the number of nodes in each zone, such as 2+1")
+
+
+def check_repair_options() -> None:
+    """Raise click.UsageError unless --mttf and --mttr come together, and without --p."""
+    for flag in ("--mttf", "--mttr"):
+        forbid_with("--p", flag, "P is computed as MTTR / (MTTF + MTTR)")
+    require_with("--mttf", "--mttr", "the mean time to repair a node, such as 1h")
+    require_with("--mttr", "--mttf", "the mean time to failure of a node, such as 30d")

@@ -74,6 +74,10 @@ def _evaluate_cell(
         "level": level,
         "documented": predicted["documented"] if level == "quorum" else None,
         "exact": predicted[level],
+        "downtime_s_per_year": {
+            "exact": predicted["downtime_s_per_year"][level],
+            "documented": predicted["downtime_s_per_year"]["documented"] if level == "quorum" else None,
+        },
         "from": "drawn" if drawn else "subsets",
         "trials": len(evidence),
         "successes": sum(observation.served(level) for observation in evidence),

@@ -1,6 +1,7 @@
 """Counts what the trials served, without weights, next to what each formula predicts. Does no I/O."""
 
 from collections.abc import Sequence
+from itertools import product
 from typing import Any
 
 from kvjepsen.odds.plan import LEVELS, Layout, is_available, is_available_as_documented
@@ -13,6 +14,32 @@ def count_by_failures(observations: Sequence[Observation]) -> list[dict[str, Any
     for observation in observations:
         groups.setdefault((observation.trial.n, len(observation.trial.failed)), []).append(observation)
     return [_count(groups[key]) for key in sorted(groups)]
+
+
+def count_by_level(observations: Sequence[Observation]) -> list[dict[str, Any]]:
+    """The list `levels` of odds.json: for each cluster size and level, the trials on both sides of its boundary."""
+    rows = []
+    for n, level in product(sorted({observation.trial.n for observation in observations}), LEVELS):
+        same_size = [observation for observation in observations if observation.trial.n == n]
+        enough = [each for each in same_size if is_available(level, n, len(each.trial.failed))]
+        too_few = [each for each in same_size if not is_available(level, n, len(each.trial.failed))]
+
+        waits_s = [each.waits_s[level] for each in enough if level in each.waits_s]
+        if level == "quorum":  # the level of the writes that meet the fault
+            waits_s += [each.in_flight.longest_wait_s for each in enough if each.in_flight is not None]
+
+        rows.append(
+            {
+                "n": n,
+                "level": level,
+                "enough_nodes": len(enough),
+                "served": sum(each.served(level) for each in enough),
+                "too_few_nodes": len(too_few),
+                "not_served": sum(not each.served(level) for each in too_few),
+                "longest_wait_s": max(waits_s, default=None),
+            }
+        )
+    return rows
 
 
 def count_by_zone(observations: Sequence[Observation], layouts: Sequence[Layout]) -> list[dict[str, Any]]:

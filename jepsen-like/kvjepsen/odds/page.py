@@ -8,10 +8,12 @@ from kvjepsen.odds import summary
 from kvjepsen.odds.plan import LEVELS, exhaustive_trials
 from kvjepsen.odds.plots import STYLE, by_layout, caption, render_panel
 from kvjepsen.odds.tables import (
+    ANSWER_NOTE,
     KIND_COLUMNS,
     OVER_TIME_COLUMNS,
     WRONG,
     Table,
+    answer_table,
     availability_tables,
     count_tables,
     kind_table_rows,
@@ -31,7 +33,9 @@ _HEADLINES: Final = {
     "refuted": "Exact formula refuted",
     "incomplete": "Incomplete",
 }
+_FIRST_ROWS_MAX: Final = 3 * len(LEVELS)
 _STYLE: Final = """
+details { margin: 0.6em 0; }
 .panels { display: grid; grid-template-columns: repeat(3, 1fr); gap: 8px; }
 @media (max-width: 45em) { .panels { grid-template-columns: 1fr; } }
 figure { margin: 0; } figcaption { font-size: 0.9em; }
@@ -48,14 +52,16 @@ def render_page(document: dict[str, Any]) -> str:
 
 
 def _body(document: dict[str, Any]) -> Iterator[Html | None]:
-    yield from _verdict_section(document)
-    yield from _counts_section(document)
-    yield from _remarks(document)
-    if document["cells"]:
-        yield from _availability_section(document["cells"])
+    is_refuted = document["verdict"] == "refuted"
+    yield tag("header", *_first_screen(document))
+    yield from map(markup.paragraph, document["caveats"])
 
+    if document["counts"]:
+        yield _folded("The trials", *_counts_section(document), *_remarks(document), is_open=is_refuted)
+    if document["cells"]:
+        yield _folded("Availability", *_availability_section(document["cells"]))
     if document.get("kinds"):
-        yield from _kinds_section(document["kinds"])
+        yield _kinds_section(document["kinds"])
 
     if document.get("over_time"):
         yield tag("h2", "Random failures and repairs over time")
@@ -65,16 +71,22 @@ def _body(document: dict[str, Any]) -> Iterator[Html | None]:
                        "loss is the part of it for which enough nodes were alive.")  # fmt: skip
         yield markup.table(OVER_TIME_COLUMNS, _highlight_refuted(over_time_rows(document["over_time"])))
         yield tag("ul", *(tag("li", over_time_line(run)) for run in document["over_time"]))
+        if not document["counts"]:
+            yield from _remarks(document)
 
     if document["subsets"]:
-        yield from _subsets_section(document["subsets"])
+        yield _folded("The subsets", *_subsets_section(document["subsets"]), is_open=is_refuted)
 
-    yield tag("h2", "Run it again")
-    yield markup.verbatim(document["command"])
-    yield markup.note(", ".join(f"{name} {value}" for name, value in document["versions"].items()))
+    versions = ", ".join(f"{name} {value}" for name, value in document["versions"].items())
+    yield _folded("Run it again", markup.verbatim(document["command"]), markup.note(versions))
 
 
-def _verdict_section(document: dict[str, Any]) -> Iterator[Html | None]:
+def _folded(title: str, *content: Child, is_open: bool = False) -> Html:
+    return tag("details", tag("summary", title), *content, open="" if is_open else None)
+
+
+def _first_screen(document: dict[str, Any]) -> Iterator[Html | None]:
+    """What a reader needs to choose a size and a level, in 200 words at most unless something went wrong."""
     where = "simulated clusters" if document["simulated"] else "real clusters"
     headline = _HEADLINES[document["verdict"]]
     if document["mutant"]:
@@ -83,7 +95,7 @@ def _verdict_section(document: dict[str, Any]) -> Iterator[Html | None]:
 
     subtitle = f"{plural(document['trials'], 'trial')} on {where}, fault {document['fault']}, seed {document['seed']}"
     yield report.banner(BANNER_VERDICTS[document["verdict"]], headline, subtitle)
-    yield from (tag("p", sentence, class_="reason") for sentence in summary.answer(document))
+    yield from (tag("p", sentence, class_="reason") for sentence in summary.verdict(document))
     yield from map(markup.verbatim, document["setup_failures"])
 
     findings = document["findings"][: limits.REPORT_ROWS_MAX]
@@ -91,19 +103,27 @@ def _verdict_section(document: dict[str, Any]) -> Iterator[Html | None]:
         yield tag("ul", *(tag("li", markup.verbatim(text) if "\n" in text else text) for text in findings))
     yield markup.truncation_note(len(findings), len(document["findings"]), "findings")
 
+    # A store that was refuted has none of these figures.
+    if document["verdict"] != "refuted" and (table := answer_table(document)) is not None:
+        yield tag("h2", table.title)
+        yield markup.table(table.columns, table.rows[:_FIRST_ROWS_MAX])
+        if further_rows := table.rows[_FIRST_ROWS_MAX:]:
+            yield _folded("Further clusters", markup.table(table.columns, further_rows))
+        yield markup.note(f"{ANSWER_NOTE} Waits are those of puts; QUORUM's include failovers.")
+    yield from (tag("p", sentence, class_="reason") for sentence in summary.documented_formula(document))
+
 
 def _counts_section(document: dict[str, Any]) -> Iterator[Html]:
     for table in count_tables(document):
-        yield from _titled_table("h2", table)
-    if document["counts"]:
-        yield markup.note(
-            "A trial fails some nodes, and sends requests at each level to the others. The table counts plain puts: a "
-            "level with enough live nodes must be served in every trial of its row, and any other in none."
-        )
+        yield from _titled_table(table)
+    yield markup.note(
+        "A trial fails some nodes, and sends requests at each level to the others. The table counts plain puts: a "
+        "level with enough live nodes must be served in every trial of its row, and any other in none."
+    )
 
 
 def _availability_section(cells: Sequence[dict[str, Any]]) -> Iterator[Html]:
-    yield tag("h2", "Availability against the probability p that a node is down")
+    yield tag("h3", "Availability against the probability p that a node is down")
     yield tag("p", *_legend_entries())
     sources = {cell["from"] for cell in cells}
     if "subsets" in sources:
@@ -121,31 +141,30 @@ def _availability_section(cells: Sequence[dict[str, Any]]) -> Iterator[Html]:
 
     yield tag("div", *_panels(cells), class_="panels")
     for table in availability_tables(cells):
-        yield from _titled_table("h3", table)
+        yield from _titled_table(table)
     if "drawn" in sources:
-        yield from _titled_table("h3", sample_table(cells))
+        yield from _titled_table(sample_table(cells))
 
 
-def _titled_table(heading: str, table: Table) -> Iterator[Html]:
-    yield tag(heading, table.title)
+def _titled_table(table: Table) -> Iterator[Html]:
+    yield tag("h3", table.title)
     yield markup.table(table.columns, _highlight_refuted(table.rows))
 
 
-def _kinds_section(kinds: Sequence[dict[str, Any]]) -> Iterator[Html]:
-    yield tag("h2", "Every kind of request, at QUORUM")
-    yield markup.paragraph(
-        "The figures above count plain puts. These requests too must be served exactly when a majority is alive. Their "
-        "other levels and their results are checked as well, and any fault is listed at the top. First uses are the "
-        "trials in which a minority had failed in a new cluster; a kind without one is inconclusive."
+def _kinds_section(kinds: Sequence[dict[str, Any]]) -> Html:
+    explanation = markup.paragraph(
+        "The figures above count plain puts. At QUORUM, these requests too must be served exactly when a "
+        "majority is alive. Their other levels and their results are checked as well, and any fault is listed at the "
+        "top. First uses are the trials in which a minority had failed in a new cluster; a kind without one is "
+        "inconclusive."
     )
     wrong = sum(row["verdict"] == "refuted" for row in kinds)
-    title = tag("summary", f"{plural(len(kinds), 'kind')}, {wrong} not served as predicted")
+    title = f"Requests: {plural(len(kinds), 'kind')}, {wrong} not served as predicted"
     table = markup.table(KIND_COLUMNS, _highlight_refuted(kind_table_rows(kinds)))
-    yield tag("details", title, table, open="" if wrong else None)
+    return _folded(title, explanation, table, is_open=bool(wrong))
 
 
 def _subsets_section(subsets: Sequence[dict[str, Any]]) -> Iterator[Html]:
-    yield tag("h2", "The subsets")
     yield tag("p", "What was served when these nodes had failed. What should have been served and was not, or the "
                    "reverse, is marked.")  # fmt: skip
     for n in sorted({row["n"] for row in subsets}):
@@ -153,12 +172,11 @@ def _subsets_section(subsets: Sequence[dict[str, Any]]) -> Iterator[Html]:
         wrong = sum(row["predicted"] != row["observed"] for row in rows)
         tried = f"{len(rows) // len(LEVELS)} of {len(exhaustive_trials(n))} trials"
         title = f"n = {n}: {tried}, {plural(wrong, 'plain put')} not as predicted"
-        open_attribute = "" if wrong else None  # a table with a mismatch begins unfolded
-        yield tag("details", tag("summary", title), _subset_table(rows), open=open_attribute)
+        yield _folded(title, _subset_table(rows), is_open=bool(wrong))
 
 
 def _remarks(document: dict[str, Any]) -> Iterator[Html]:
-    yield from (tag("p", remark) for remark in summary.remarks(document))
+    yield from (tag("p", remark) for remark in summary.remarks(document) if remark not in document["caveats"])
     if document["in_flight"] and not document["in_flight"]["failed"]:  # otherwise it is among the remarks
         yield tag("p", summary.in_flight_line(document["in_flight"]))
 

@@ -98,6 +98,11 @@ class Trial(NamedTuple):
         alive = self.n - len(self.failed)
         return any(nodes_needed(level, self.n) - alive in (0, 1) for level in LEVELS)
 
+    @property
+    def is_deciding(self) -> bool:
+        """Whether it is one of the `boundary_trials`."""
+        return self.p is None and self.at_boundary and self.failed == node_names(len(self.failed))
+
 
 def node_names(n: int) -> tuple[str, ...]:
     """Return the node names of an n-node cluster."""
@@ -139,8 +144,22 @@ def boundary_trials(n: int) -> list[Trial]:
 
     They are among the `exhaustive_trials`, and there are at most ten.
     """
-    names = node_names(n)
-    return [trial for trial in exhaustive_trials(n) if trial.at_boundary and trial.failed == names[: len(trial.failed)]]
+    return [trial for trial in exhaustive_trials(n) if trial.is_deciding]
+
+
+def deciding_trials(sizes: Sequence[int]) -> list[Trial]:
+    """Return the `boundary_trials` of all `sizes`, in the order in which a run that ends early shows the most.
+
+    The boundary of QUORUM comes first, and each number of failed nodes is tried once before any is tried again.
+    """
+
+    def rank(trial: Trial) -> tuple[bool, bool, int, int]:
+        alive = trial.n - len(trial.failed)
+        # It says more to lose the leader of a majority, and to keep that of a minority, which may still act as one.
+        is_second_placement = bool(trial.failed and alive) and trial.leader_failed != trial.has_quorum
+        return is_second_placement, majority(trial.n) - alive not in (0, 1), len(trial.failed), trial.n
+
+    return sorted((trial for n in sizes for trial in boundary_trials(n)), key=rank)
 
 
 def random_trial(layout: Layout, p: float, number: int, seed: int) -> Trial:
@@ -161,15 +180,13 @@ def random_trial(layout: Layout, p: float, number: int, seed: int) -> Trial:
 def plan_trials(layouts: Sequence[Layout], ps: Sequence[float], trials: int, seed: int, *, every: bool) -> list[Trial]:
     """Return the trials to run: `trials` random ones for each failure probability and layout.
 
-    If `every` is true, trials for all subsets of nodes come first. Otherwise the boundary trials do, because a small
-    sample or a small probability may never fail enough nodes to test a level.
+    The boundary trials of all sizes come first, because they decide the verdict, and a small sample or a small
+    probability may never fail enough nodes to test a level. If `every` is true, all other subsets of nodes follow.
     """
-    plan = []
-    for n in sorted({layout.n for layout in layouts}):
-        if every:
-            plan += exhaustive_trials(n)
-        elif trials:
-            plan += boundary_trials(n)
+    sizes = sorted({layout.n for layout in layouts})
+    plan = deciding_trials(sizes) if every or trials else []
+    if every:
+        plan += [trial for n in sizes for trial in exhaustive_trials(n) if not trial.is_deciding]
 
     # Interleave the probabilities and layouts, so that a run that ends early has sampled them all equally.
     for number in range(trials):

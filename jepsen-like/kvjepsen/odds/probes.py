@@ -80,7 +80,10 @@ class ProbedCluster(Protocol):
 
 @dataclass(eq=False)
 class Probe:
-    """One request. `attempt` is its last result, and `reply` is set if it was served."""
+    """One request. `attempt` is its last result, and `reply` is set if it was served.
+
+    `wait_s` is the time until it was served, repetitions included, if it had to be served.
+    """
 
     kind: Kind
     level: str
@@ -90,6 +93,7 @@ class Probe:
     reply: Reply | None = None
     is_committed: bool = False  # its error says that it took effect
     superseded_by: "Probe | None" = None
+    wait_s: float | None = None
 
     def __str__(self) -> str:
         return f"{self.kind.name} at {self.level.upper()}"
@@ -408,11 +412,13 @@ class Probes:
         is_local = probe.level == "one" and not (isinstance(probe.kind, Read) and probe.kind.follows)
         is_prompt = is_local and not probe.kind.is_slow
         patience_s = _ONE_S_MAX if is_prompt and self._cluster.has_virtual_time else PATIENCE_S
-        until = self._loop.time() + patience_s
+        began = self._loop.time()
+        until = began + patience_s
         failures = []
         while (left_s := until - self._loop.time()) > 0:
             attempt = await self._send(probe, request or probe.kind.request, left_s, written, grace_s=0.0)
             if probe.reply is not None:
+                probe.wait_s = self._loop.time() - began
                 return probe.reply
             failures.append(attempt)
             await asyncio.sleep(_RETRY_PAUSE_S)

@@ -52,10 +52,11 @@ class Observation:
     node that was leading when the nodes failed. `kinds` has the outcome at QUORUM of each other request that was sent
     (kinds.py), and `errors` the error code of those that a live majority did not serve. `new_cluster` says that the
     cluster had run no trial before. `in_flight` is set if a minority failed. `late` says that the leader may have
-    noticed the fault before the first requests arrived, even in the repetitions.
+    noticed the fault before the first requests arrived, even in the repetitions. `waits_s` has the longest wait of a
+    plain put at each level that was served.
 
-    Trials that were stored by version 0.11 or earlier have no `kinds`, those of 0.16 or earlier no `in_flight`, and
-    those of 0.19 or earlier no count of `requests`.
+    Trials that were stored by version 0.11 or earlier have no `kinds`, those of 0.16 or earlier no `in_flight`, those
+    of 0.19 or earlier no count of `requests`, and those of 0.20 or earlier no `waits_s`.
     """
 
     trial: Trial
@@ -69,6 +70,7 @@ class Observation:
     in_flight: InFlightCount | None = None
     late: bool = False
     requests: int = 0
+    waits_s: dict[str, float] = field(default_factory=dict)
 
     def served(self, level: str) -> bool:
         """Whether the write was acknowledged within its deadline."""
@@ -112,6 +114,7 @@ def parse_observation(line: dict[str, Any]) -> Observation:
         msgspec.convert(line.get("in_flight"), InFlightCount | None),
         bool(line.get("late")),
         int(line.get("requests", 0)),
+        msgspec.convert(line.get("waits_s", {}), dict[str, float]),
     )
 
 

@@ -100,7 +100,9 @@ class _TrialQueue:
             work = n * len(remaining[n])  # trials with more nodes take longer
             return work / (self._workers[n] + 1)  # including the worker that asks
 
-        chosen = max(remaining, key=work_per_worker)
+        # Each size gets a worker before any gets a second, so that a run that ends early has tried them all.
+        unattended = [n for n in remaining if not self._workers[n]]
+        chosen = min(unattended) if unattended else max(remaining, key=work_per_worker)
         self._workers[chosen] += 1
         return chosen
 
@@ -110,11 +112,11 @@ class _TrialQueue:
     def next(self, n: int, *, new_cluster: bool) -> Trial | None:
         """Take the next trial with `n` nodes. A new cluster gets one in which a minority fails, if one is left."""
         waiting = self._waiting[n]
-        if new_cluster:
-            for trial in waiting:
-                if trial.fails_minority:
-                    waiting.remove(trial)
-                    return trial
+        if new_cluster and (candidates := [trial for trial in waiting if trial.fails_minority]):
+            # Only if its leader stays can the fault come before the cluster has completed its start.
+            trial = min(candidates, key=lambda trial: trial.leader_failed)
+            waiting.remove(trial)
+            return trial
         return waiting.popleft() if waiting else None
 
     def done(self, observation: Observation) -> None:

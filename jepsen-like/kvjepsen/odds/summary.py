@@ -8,8 +8,9 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final
 
+from kvjepsen import limits
 from kvjepsen.odds.in_flight import describe
-from kvjepsen.odds.plan import LEVELS, exhaustive_trials
+from kvjepsen.odds.plan import LEVELS, boundary_trials, exhaustive_trials
 from kvjepsen.odds.results import InFlightCount
 from kvjepsen.odds.verdict import listed
 from kvstore.util.plurals import plural
@@ -20,10 +21,15 @@ _NUMBER: Final = re.compile(r"\d+")
 
 def answer(document: dict[str, Any]) -> Iterator[str]:
     """Yield the verdict, and then what the trials say about the documented formula."""
+    yield from verdict(document)
+    yield from documented_formula(document)
+
+
+def verdict(document: dict[str, Any]) -> Iterator[str]:
+    """Yield the verdict on the exact formula."""
     match document["verdict"]:
         case "confirmed":
             yield "CONFIRMED: each level is served exactly when enough nodes are alive."
-            yield from _documented_formula(document)
         case "refuted" if document["failed_trials"]:
             trials = f"{document['failed_trials']:,} of {plural(document['trials'], 'trial')}"
             yield f"REFUTED: in {trials}, the store broke a promise of its levels."
@@ -33,14 +39,27 @@ def answer(document: dict[str, Any]) -> Iterator[str]:
             yield "INCOMPLETE: a cluster could not be set up, so nothing is confirmed."
         case _ if document["unreached"]:
             yield f"INCOMPLETE: no time was left for {plural(len(document['unreached']), 'trial')}."
-            yield "Nothing is confirmed yet. Raise --budget, or run it again with the same --out."
+            shown = "Each level's boundary held" if _has_decided(document) else "A level's boundary is untried"
+            yield f"{shown}. Raise --budget, or repeat with the same --out."
         case _:
             yield "INCOMPLETE: the trials show too little to confirm the formula."
 
 
-def _documented_formula(document: dict[str, Any]) -> Iterator[str]:
+def _has_decided(document: dict[str, Any]) -> bool:
+    """Whether the boundary trials of every size have run."""
+    deciding = {trial.id for n in range(1, limits.ODDS_TRIAL_NODES_MAX + 1) for trial in boundary_trials(n)}
+    return deciding.isdisjoint(document["unreached"])
+
+
+def documented_formula(document: dict[str, Any]) -> Iterator[str]:
+    """Yield the verdict on the documented formula, for the sizes with trials on both sides of QUORUM's boundary."""
+    if document["verdict"] == "refuted":
+        return
+
+    alive = {(row["n"], row["n"] - row["failed"]) for row in document["counts"]}
+    odd_sizes = sorted({n for n, _ in alive if n % 2 and {(n, n // 2), (n, n // 2 + 1)} <= alive})
     wrong_sizes = document["documented_refuted"]
-    odd_sizes = sorted({row["n"] for row in document["counts"] if row["n"] % 2})
+
     claims = []
     if odd_sizes:
         claims.append(f"holds for {_node_counts(odd_sizes)}")

@@ -8,6 +8,9 @@ from typing import Any, Final, NamedTuple
 from kvjepsen.odds.cells import differs
 from kvjepsen.odds.plan import LEVELS, Layout
 from kvjepsen.odds.summary import method
+from kvstore.availability import YEAR_S
+from kvstore.availability.percentages import given_percent, percent
+from kvstore.util.durations import duration
 from kvstore.util.plurals import plural
 
 WRONG: Final = " (WRONG)"
@@ -15,6 +18,8 @@ OVER_TIME_COLUMNS: Final = (
     "n", "level", "down (formula)", "outages (formula)", "mean s (formula)", "not served", "failover loss", "verdict",
 )  # fmt: skip
 KIND_COLUMNS: Final = ("protocol", "kind", "trials", "served", "first uses", "wrong", "verdict")
+ANSWER_NOTE: Final = '"Served" counts the trials with enough nodes alive, "not served" the others.'
+_ANSWER_COLUMNS: Final = ("level", "down/year", "a write survives losing", "max wait", "served", "not served")
 _COUNT_COLUMNS: Final = ("trials", "ONE (needs one)", "QUORUM (a majority)", "ALL (every node)")
 _DECIMALS_MIN: Final = 4
 _DECIMALS_MAX: Final = 10
@@ -26,6 +31,47 @@ class Table(NamedTuple):
     title: str
     columns: Sequence[str]
     rows: list[list[str]]
+
+
+def answer_table(document: dict[str, Any]) -> Table | None:
+    """For each size and level, what a user chooses by, at the lowest probability of failure. None without trials."""
+    if not document["cells"]:
+        return None
+
+    p = min(cell["p"] for cell in document["cells"])
+    zone_p = min(cell["zone_p"] for cell in document["cells"])
+    cells = [cell for cell in document["cells"] if (cell["p"], cell["zone_p"]) == (p, zone_p)]
+    evidence = {(row["n"], row["level"]): row for row in document["levels"]}
+
+    title = f"If each node is down {given_percent(p)} of the time"
+    if zone_p:
+        title += f" and each zone {given_percent(zone_p)}"
+    rows = [_answer_row(cell, evidence[cell["n"], cell["level"]]) for cell in cells]
+    return Table(title, ("zones" if zone_p else "nodes", *_ANSWER_COLUMNS), rows)
+
+
+def _answer_row(cell: dict[str, Any], evidence: dict[str, Any]) -> list[str]:
+    def trials(as_predicted: str, tried: str) -> str:
+        return f"{evidence[as_predicted]:,}/{evidence[tried]:,}"
+
+    wait_s = evidence["longest_wait_s"]
+    return [
+        Layout.from_json(cell).name if cell["level"] == LEVELS[0] else "",
+        cell["level"].upper(),
+        duration(cell["downtime_s_per_year"]["exact"], narrow=False),
+        _survivable_loss(cell["level"], cell["n"]),
+        "-" if wait_s is None else duration(wait_s),
+        trials("served", "enough_nodes"),
+        trials("not_served", "too_few_nodes"),
+    ]
+
+
+def _survivable_loss(level: str, n: int) -> str:
+    """The disks that an acknowledged write can do without, as consistency.md promises."""
+    if level == "one" and n > 1:
+        return "others' disks"  # any but that of the node which acknowledged it
+    disks = n - 1 if level == "all" else (n - 1) // 2
+    return plural(disks, "disk") if disks else "no disk"
 
 
 def count_tables(document: dict[str, Any]) -> Iterator[Table]:
@@ -73,7 +119,7 @@ def availability_tables(cells: Sequence[dict[str, Any]]) -> Iterator[Table]:
         else:
             title = "Availability that follows from these trials, and equals the exact formula"
         if zone_p:
-            title += f", if each zone is down {_given_percent(zone_p)} of the time"
+            title += f", if each zone is down {given_percent(zone_p)} of the time"
 
         documented = "documented" if source == "drawn" else "documented QUORUM"  # the shares leave less room
         columns = ["zones" if zone_p else "nodes", "each down", "ONE", "QUORUM", "ALL", documented]
@@ -84,16 +130,28 @@ def availability_tables(cells: Sequence[dict[str, Any]]) -> Iterator[Table]:
 def _availability_row(cells: Sequence[dict[str, Any]]) -> list[str]:
     """The row for the cells of one layout and p, which are in the order of LEVELS."""
     _, quorum, _ = cells
-    documented = format_percent(quorum["documented"]) + (WRONG if differs(quorum, "documented") else "")
-    return [Layout.from_json(quorum).name, _given_percent(quorum["p"]), *map(_availability, cells), documented]
+    documented = _formula(quorum, "documented") + (WRONG if differs(quorum, "documented") else "")
+    return [Layout.from_json(quorum).name, given_percent(quorum["p"]), *map(_availability, cells), documented]
 
 
 def _availability(cell: dict[str, Any]) -> str:
-    exact = format_percent(cell["exact"])
+    exact = _formula(cell, "exact")
     if cell["from"] == "drawn":
         decimals = max(len(str(cell["trials"])) - 2, 0)  # enough to show a single trial
         return f"{cell['observed']:.{decimals}%} ({exact})"
     return f"{format_percent(cell['observed'])} ({exact})" if differs(cell, "exact") else exact
+
+
+def _formula(cell: dict[str, Any], formula: str) -> str:
+    """The figure of `formula` ("exact" or "documented"), as `kv odds` prints it."""
+    return percent(cell[formula], cell["downtime_s_per_year"][formula] / YEAR_S)
+
+
+def _weighted(cell: dict[str, Any]) -> str:
+    """A figure that equals the formula is rounded like it."""
+    if cell["weighted"] is None or differs(cell, "exact"):
+        return format_percent(cell["weighted"])
+    return _formula(cell, "exact")
 
 
 def sample_table(cells: Sequence[dict[str, Any]]) -> Table:
@@ -101,12 +159,12 @@ def sample_table(cells: Sequence[dict[str, Any]]) -> Table:
     rows = [
         [
             Layout.from_json(cell).name,
-            _given_percent(cell["p"]),
+            given_percent(cell["p"]),
             cell["level"].upper(),
             f"{cell['successes']:,} of {cell['trials']:,}",
             " to ".join(f"{end:.1%}" for end in cell["ci95"]),
-            format_percent(cell["weighted"]),
-            format_percent(cell["exact"]),
+            _weighted(cell),
+            _formula(cell, "exact"),
             cell["verdict"],
         ]
         for cell in cells
@@ -171,8 +229,3 @@ def format_share(value: float | None) -> str:
 def format_percent(value: float | None) -> str:
     """Like `format_share`, as a percentage with the same digits."""
     return "-" if value is None else f"{Decimal(format_share(value)).scaleb(2):f}%"
-
-
-def _given_percent(value: float) -> str:
-    """A probability from the command line, without trailing zeros."""
-    return f"{Decimal(repr(value)).scaleb(2).normalize():f}%"

@@ -27,7 +27,7 @@ from kvcluster.supervisor import NotReady
 from kvjepsen.odds.health import Health, assess_health  # noqa: F401 - released in this module
 from kvjepsen.odds.in_flight import InFlightWrites, describe, total
 from kvjepsen.odds.kinds import KINDS, PLAIN, PUT, Kind, Write, part_of
-from kvjepsen.odds.plan import LEVELS, NodeFailure, Trial, is_available, node_names
+from kvjepsen.odds.plan import LEVELS, NodeFailure, Trial, is_available
 from kvjepsen.odds.probes import Probe, ProbedCluster, Probes
 from kvjepsen.odds.results import InFlightCount, Observation, Outcome
 from kvjepsen.odds.scheduler import (
@@ -154,7 +154,7 @@ async def run_trial(
     loop = asyncio.get_running_loop()
     begun = loop.time()
     if thorough is None:
-        thorough = trial.p is None and trial.at_boundary and trial.failed == node_names(len(trial.failed))
+        thorough = trial.is_deciding
     name = f"{key_prefix}:{re.sub('[/+]', '-', trial.id)}"  # it needs no quoting in any protocol
 
     runs: list[_Fault] = []
@@ -194,7 +194,17 @@ async def run_trial(
         in_flight=total([run.in_flight for run in runs]) if trial.fails_minority else None,
         late=is_late,
         requests=sum(run.requests for run in runs),
+        waits_s=_longest_waits_s(probes),
     )
+
+
+def _longest_waits_s(probes: Sequence[Probe]) -> dict[str, float]:
+    """The longest wait of a plain put at each level that was served."""
+    waits_s: dict[str, float] = {}
+    for probe in probes:
+        if probe.kind is PUT and probe.wait_s is not None:
+            waits_s[probe.level] = max(waits_s.get(probe.level, 0.0), round(probe.wait_s, 4))
+    return waits_s
 
 
 def _ways_to_kill(trial: Trial, fault: NodeFailure, name: str, *, thorough: bool) -> list[bool]:

@@ -19,7 +19,7 @@ from itertools import zip_longest
 from typing import Any, Final, Literal, NamedTuple
 
 from kvjepsen.odds.cells import differs, evaluate_cells
-from kvjepsen.odds.counts import contradicts, count_by_failures, count_by_zone
+from kvjepsen.odds.counts import contradicts, count_by_failures, count_by_level, count_by_zone
 from kvjepsen.odds.in_flight import total
 from kvjepsen.odds.plan import LEVELS, Layout, NodeFailure, Trial, exhaustive_trials, is_available
 from kvjepsen.odds.results import Observation
@@ -53,6 +53,7 @@ class Evaluation(NamedTuple):
     caveats: list[str]
     failed_trials: int
     requests: int
+    levels: list[dict[str, Any]]
 
 
 def evaluate(
@@ -111,6 +112,7 @@ def evaluate(
         caveats=caveats,
         failed_trials=len(by_trial),
         requests=sum(observation.requests for observation in observations),
+        levels=count_by_level(observations),
     )
 
 
@@ -271,6 +273,7 @@ def build_document(
         "trials": trials,
         "failed_trials": evaluation.failed_trials,
         "requests": evaluation.requests,
+        "levels": evaluation.levels,
         "counts": evaluation.counts,
         "zone_counts": evaluation.zone_counts,
         "cells": evaluation.cells,

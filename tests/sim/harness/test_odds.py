@@ -140,6 +140,13 @@ def test_folder_of_release_0_19_resumes_with_the_boundary_trials(tmp_path):
     assert report["caveats"][0].startswith("An earlier version ran 3 trials")
 
 
+def test_trial_measures_the_wait_at_each_level_that_is_served():
+    waits_s = simulate(Trial(3, ("n1",), leader_failed=False), "kill", seed=1, kinds=(PUT,)).waits_s
+
+    assert waits_s.keys() == {"one", "quorum"}
+    assert 0 < waits_s["one"] < waits_s["quorum"] < 1
+
+
 def test_simulated_trial_is_deterministic() -> None:
     trial = Trial(3, ("n1", "n2"), leader_failed=True)
     assert simulate(trial, "isolate", seed=5) == simulate(trial, "isolate", seed=5)

@@ -13,8 +13,8 @@ import pytest
 from matplotlib.figure import Figure
 
 from kvcli import main
-from kvcli.display.odds_tables import percent
-from kvcli.help.sizes import duration
+from kvstore.availability.percentages import percent
+from kvstore.util.durations import duration
 from kvstore.util.install_hints import install_command
 from tests.support.cli.golden_output import check_golden
 from tests.support.commands import ROOT
@@ -188,12 +188,13 @@ def test_table_of_layouts_on_the_sizing_page_is_true():
 def test_comparison_of_layouts_in_the_readme_is_true():
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     (arguments,) = re.findall(r"`kv odds (--zones .+?)`", readme)
-    assert f"```text\n{kv(*arguments.split())[1]}```" in readme
+    _, downtimes, _ = kv(*arguments.split())[1].split("\n\n")
+    assert f"```text\n{downtimes}\n```" in readme
 
 
 @pytest.mark.parametrize(("given", "read"), [("1y", "1 year"), ("2.5 years", "2.5 years"), ("8760", "2.433 hours")])
 def test_times_are_repeated_as_they_were_read(given, read):
-    assert f"fails after {read}, and is repaired in 4 seconds\n" in kv("--mttf", given, "--mttr", "4")[2]
+    assert f"fails after {read}, and is repaired in 4 seconds.\n" in kv("--mttf", given, "--mttr", "4")[1]
 
 
 @pytest.mark.parametrize(("zones", "has_hint"), [("2,2,1", True), ("3,2+1", False)])
@@ -206,7 +207,7 @@ class TestTarget:
     @pytest.mark.parametrize("p", ["0.000014", "0.00001000000001"])
     def test_missed_target_is_not_shown_as_reached(self, p):
         code, out, _ = kv("--nodes", "1", "--p", p, "--target", "99.999%")
-        assert (code, set(re.findall(r"\S+%", out))) == (1, {"99.998%"})
+        assert (code, set(re.findall(r"\S+%", out.splitlines()[1]))) == (1, {"99.998%"})
 
     def test_failovers_count_against_the_target(self):
         arguments = ["--mttf", "30d", "--mttr", "1h", "--target", "99.99999%"]
@@ -214,11 +215,12 @@ class TestTarget:
         assert kv(*arguments, "--failover", "1s")[0] == 1
 
     def test_two_zones_cannot_reach_the_availability_of_one(self):
-        code, _, err = kv("--zones", "2+1,3+2", "--zone-p", "0.1%", "--target", "99.9%")
-        assert (code, err.splitlines()[-1]) == (1, "kv: 99.9% at QUORUM is not reached by any of these layouts")
+        code, out, _ = kv("--zones", "2+1,3+2", "--zone-p", "0.1%", "--target", "99.9%")
+        assert (code, out.splitlines()[-1]) == (1, "99.9% at QUORUM is not reached by any of these layouts.")
 
     def test_smallest_sufficient_cluster_is_reported(self) -> None:
-        code, _, err = kv("--nodes", "1-99", "--p", "0.01", "--target", "0.9999", "-o", "json")
+        code, out, err = kv("--nodes", "1-7", "--p", "0.01", "--target", "0.9999", "-o", "json")
+        assert json.loads(out)["target"] == {"share": 0.9999, "reached_by": [5, 6, 7]}
         assert (code, err) == (0, "kv: 99.99% at QUORUM needs at least n=5\n")
 
     def test_exactly_met_target_counts_as_met(self) -> None:
@@ -230,8 +232,8 @@ class TestTarget:
 
     def test_unreachable_target_exits_with_1(self) -> None:
         code, out, err = kv("--nodes", "1-9", "--p", "0.3", "--target", "99.99%")
-        assert (code, err.splitlines()[-1]) == (1, "kv: 99.99% at QUORUM is not reached by any of these cluster sizes")
-        assert len(out.splitlines()) == 10
+        assert (code, err) == (1, "")
+        assert out.endswith("\n99.99% at QUORUM is not reached by any of these cluster sizes.\n")
 
 
 class TestCells:

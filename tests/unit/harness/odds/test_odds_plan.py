@@ -4,13 +4,19 @@ import asyncio
 import json
 import lzma
 import math
+import re
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
+from click.testing import CliRunner
 
+from kvcli.commands import chaos_odds
+from kvcli.main import cli
 from kvcluster.supervisor import PortTaken
+from kvjepsen.odds import clusters
 from kvjepsen.odds.plan import (
     LEVELS,
     Layout,
@@ -52,9 +58,18 @@ class TestPlan:
     def test_random_run_starts_with_the_boundary_trials_of_each_size(self):
         plan = plan_trials([Layout(3), Layout(4)], ps=[0.01, 0.1], trials=1, seed=1, every=False)
 
-        assert plan[:-4] == boundary_trials(3) + boundary_trials(4)
+        assert set(plan[:-4]) == {*boundary_trials(3), *boundary_trials(4)}
         assert [trial.p for trial in plan[-4:]] == [0.01, 0.01, 0.1, 0.1]
         assert plan_trials([Layout(3)], ps=[0.1], trials=0, seed=1, every=False) == []
+
+    def test_all_subsets_start_with_both_sides_of_the_majority_of_each_size(self):
+        plan = plan_trials([Layout(3), Layout(5)], ps=[], trials=0, seed=1, every=True)
+
+        assert [trial.id for trial in plan[:4]] == [
+            "n3/n1/leader-in", "n3/n1+n2/leader-out", "n5/n1+n2/leader-in", "n5/n1+n2+n3/leader-out",
+        ]  # fmt: skip
+        assert set(plan[:16]) == {*boundary_trials(3), *boundary_trials(5)}
+        assert sorted(plan) == sorted(exhaustive_trials(3) + exhaustive_trials(5))
 
     def test_each_level_needs_its_number_of_nodes(self) -> None:
         def served(n: int, level: str) -> list[bool]:
@@ -279,6 +294,59 @@ class TestRunning:
         assert runner.closed == 1
 
 
+class TestDecidingTrials:
+    @pytest.fixture
+    def command(self, monkeypatch):
+        """Runs `kv chaos odds` on stubs, until its budget ends after `trials` trials."""
+
+        def run(options, trials):
+            clock = SimpleNamespace(now=0)
+            monkeypatch.setattr(chaos_odds, "time", SimpleNamespace(monotonic=lambda: clock.now))
+
+            class Runner(_StubRunner):
+                async def run_trial(self, trial):
+                    if clock.now >= trials:
+                        raise TimeoutError
+                    clock.now += 1
+                    return await super().run_trial(trial)
+
+            monkeypatch.setattr(clusters, "real_cluster_factory", lambda *_: lambda _n: Runner(breaks=set()))
+            return CliRunner().invoke(cli, f"chaos odds --budget 400 {options}", standalone_mode=False)
+
+        return run
+
+    @pytest.mark.parametrize("jobs", [1, 2, 3])
+    def test_run_that_ends_early_has_tried_every_boundary_of_every_size(self, command, jobs):
+        done = command(f"--nodes 3,5 --jobs {jobs}", trials=18)
+
+        assert done.return_value == 5
+        assert "no time was left for 58 trials.\nEach level's boundary held." in done.stdout
+        assert "holds for\n3 and 5 nodes" in done.stdout
+        assert "kv: ran 1 of 76 trials" in done.stderr
+
+    def test_two_jobs_begin_with_different_sizes(self, command):
+        document = json.loads(command("--nodes 3,5 --jobs 2 -o json", trials=2).stdout)
+
+        assert [row["n"] for row in document["counts"]] == [3, 5]
+
+    @pytest.mark.parametrize("given", ["--nodes 3,5 --mttf 30d --mttr 1h", "--nodes 4,5 --p 10%", "--nodes 2 --p 1%"])
+    def test_both_commands_print_the_same_figures(self, command, given):
+        computed = CliRunner().invoke(cli, f"odds {given}", standalone_mode=False).stdout
+        shares, downtimes = ([line.split() for line in table.splitlines()[1:]] for table in computed.split("\n\n")[:2])
+
+        _, answer, availability = command(given, trials=400).stdout.split("\n\n")
+
+        assert re.search(r"each node is down \S+", computed)[0] in answer
+        assert re.findall(r"(?:ONE|QUORUM|ALL) +(\S+)", answer) == [cell for row in downtimes for cell in row[1:]]
+        assert [line.split()[2:6] for line in availability.splitlines()[2:]] == [row[2:] for row in shares]
+
+    @pytest.mark.parametrize(
+        ("given", "problem"), [("--mttf 30d", "needs --mttr"), ("--mttf 1d --mttr 1h --p 1%", "--p cannot be used")]
+    )
+    def test_mean_times_are_never_ignored(self, command, given, problem):
+        assert problem in str(command(given, trials=0).exception)
+
+
 class TestSetup:
     @pytest.mark.parametrize(
         ("failures", "trials_left", "reasons"), [(1, 0, []), (99, 14, ["no room"])], ids=["once", "always"]
@@ -318,7 +386,7 @@ class TestFirstTrial:
 
         for n in (3, 4):
             ids = [each.trial.id for each in results.observations if each.trial.n == n]
-            assert ids[:3] == [f"n{n}/n1/leader-out", f"n{n}/none/leader-out", f"n{n}/n1/leader-in"]
+            assert ids[:3] == [f"n{n}/n1/leader-out", f"n{n}/n1/leader-in", f"n{n}/n1+n2/leader-out"]
 
 
 class TestKinds:

@@ -2,6 +2,7 @@
 
 import html
 import json
+import re
 from xml.etree import ElementTree
 
 import pytest
@@ -12,7 +13,15 @@ from kvjepsen.odds import clusters, summary
 from kvjepsen.odds.page import render_page
 from kvjepsen.odds.plan import Layout, exhaustive_trials, plan_trials
 from kvjepsen.odds.plots import render_svg
-from kvjepsen.odds.tables import availability_tables, count_tables, format_percent, format_share, sample_table
+from kvjepsen.odds.results import InFlightCount
+from kvjepsen.odds.tables import (
+    answer_table,
+    availability_tables,
+    count_tables,
+    format_percent,
+    format_share,
+    sample_table,
+)
 from tests.support.cli.golden_output import check_golden
 from tests.support.harness.odds_results import correct_observation, document_of, evaluate_with_defaults
 
@@ -178,6 +187,44 @@ class TestTables:
         shares = (0, 0.999, 0.999988, 1)
         assert list(map(format_share, shares)) == ["0.0000", "0.9990", "0.999988", "1.0000"]
         assert list(map(format_percent, shares)) == ["0.00%", "99.90%", "99.9988%", "100.00%"]
+
+
+class TestAnswer:
+    def test_each_size_and_level_has_its_downtime_loss_wait_and_trials(self):
+        observations = observe([1, 5])
+        observations[0].waits_s = {"one": 0.002}
+        for observation in observations:
+            if observation.trial.n == 5:
+                observation.waits_s = {"one": 0.001 * len(observation.trial.failed), "quorum": 0.02}
+                observation.in_flight = InFlightCount(8, 0, 0.6 if observation.trial.has_quorum else 5.0, {})
+
+        table = answer_table(result_of(observations, ps=[0.01, 0.5]))
+
+        assert table.title == "If each node is down 1% of the time"
+        assert table.rows == [
+            ["1", "ONE", "3.7d", "no disk", "2.0ms", "1/1", "1/1"],
+            ["", "QUORUM", "3.7d", "no disk", "-", "1/1", "1/1"],
+            ["", "ALL", "3.7d", "no disk", "-", "1/1", "1/1"],
+            ["5", "ONE", "3.2ms", "others' disks", "4.0ms", "61/61", "1/1"],
+            ["", "QUORUM", "5.2min", "2 disks", "600ms", "31/31", "31/31"],
+            ["", "ALL", "18d", "4 disks", "-", "1/1", "61/61"],
+        ]
+
+    @pytest.mark.parametrize("sizes", [[3, 4], [2, 3, 4, 5, 7]])
+    def test_report_shows_200_words_at_most_until_something_is_unfolded(self, sizes):
+        page = render_page(result_of(observe(sizes))).partition("<main>")[2]
+        while (
+            folded := re.sub(r"(?s)<details><summary>([^<]*)</summary>((?!<details).)*?</details>", r" \1 ", page)
+        ) != page:
+            page = folded
+
+        words = html.unescape(re.sub("<[^>]*>", " ", page)).split()
+
+        assert len(words) <= 200
+        assert words.index("CONFIRMED:") < words.index("down/year") < words.index("documented")
+
+    def test_documented_formula_is_not_judged_without_a_lost_majority(self):
+        assert list(summary.documented_formula(result_of(observe([3])[:1], unreached=exhaustive_trials(3)))) == []
 
 
 class TestReport:
