@@ -118,6 +118,9 @@ def _run(arguments: Sequence[str], context: Mapping[str, Any]) -> int:
         if instruction := os.environ.get(_COMPLETE):
             from click.shell_completion import shell_complete
 
+            from kvcli.help import bash
+
+            bash.register()
             return shell_complete(cli, {}, "kv", _COMPLETE, instruction)
 
         root = cli.make_context("kv", list(arguments), **context)

@@ -4,6 +4,7 @@ import click
 from click.shell_completion import get_completion_class
 
 from kvcli import output
+from kvcli.help import bash
 from kvcli.help.pages import Choice, command
 
 VARIABLE = "_KV_COMPLETE"
@@ -26,6 +27,7 @@ def completion(ctx: click.Context, shell: str) -> None:
     To install it, add the example's line to the file in its comment. Completion queries the cluster for at most a
     second, with the options on the line and the variables (KV_ENDPOINTS, KV_TOKEN, ...), and never prints errors.
     """
+    bash.register()
     completer_class = get_completion_class(shell)
     assert completer_class is not None
     completer = completer_class(ctx.find_root().command, {}, "kv", VARIABLE)

@@ -47,15 +47,14 @@ def _from_cluster(query: "Callable[[AsyncClient, str], Coroutine[Any, Any, Itera
 def _items(words: Iterable[str], incomplete: str) -> "list[CompletionItem]":
     from click.shell_completion import CompletionItem
 
-    fitting = (word for word in words if word.startswith(incomplete))
+    # An unprintable word cannot be typed, and a line break in it would begin another completion.
+    fitting = (word for word in words if word.startswith(incomplete) and word.isprintable())
     return [CompletionItem(word) for word in islice(fitting, limits.COMPLETE_WORDS_MAX)]
 
 
 async def _keys(client: "AsyncClient", incomplete: str) -> list[str]:
     page = await client.range(prefix=os.fsencode(incomplete), limit=limits.COMPLETE_WORDS_MAX, level="one")
-    texts = [os.fsdecode(key) for key, _ in page.records]
-    # Unprintable keys cannot be typed.
-    return [text for text in texts if text.isprintable()]
+    return [os.fsdecode(key) for key, _ in page.records]
 
 
 async def _members(client: "AsyncClient", _incomplete: str) -> list[str]:

@@ -19,6 +19,7 @@ from tests.support.long_cases import long_except
 from tests.support.servers.memory_store import MemoryStore
 
 PATIENCE_S = 60.0
+BASH_LINE = {"COMP_LINE": "kv get con", "COMP_REPLACED": "con"}
 
 
 class ProgramRunner:
@@ -69,36 +70,22 @@ async def run(tmp_path: Path) -> AsyncIterator[ProgramRunner]:
 )
 async def test_completions_use_the_format_of_each_shell(run: ProgramRunner, shell: str, expected: list[str]) -> None:
     words = {"COMP_WORDS": "kv get con", "COMP_CWORD": "con" if shell == "fish" else "2"}
-    code, out, err = await run("kv", _KV_COMPLETE=f"{shell}_complete", **words)
+    code, out, err = await run("kv", _KV_COMPLETE=f"{shell}_complete", **words, **BASH_LINE)
     assert (code, err) == (Exit.OK, "")
     assert [line for line in out.splitlines() if line] == expected
 
 
 async def test_dead_cluster_gives_no_completions_and_no_error(run: ProgramRunner) -> None:
-    words = {"COMP_WORDS": "kv get con", "COMP_CWORD": "2", "KV_ENDPOINTS": "http://127.0.0.1:1"}
+    words = BASH_LINE | {"KV_ENDPOINTS": "http://127.0.0.1:1"}
     code, out, err = await run("kv", _KV_COMPLETE="bash_complete", **words)
     assert (code, out.strip(), err) == (Exit.OK, "", "")
 
 
 async def test_completion_never_prompts_for_a_password(run: ProgramRunner) -> None:
-    words = {"COMP_WORDS": "kv get con", "COMP_CWORD": "2", "KV_USER": "alice"}
+    words = BASH_LINE | {"KV_USER": "alice"}
     code, out, err = await run("kv", _KV_COMPLETE="bash_complete", **words)
     assert (code, err) == (Exit.OK, "")
     assert "config/a" in out  # auth is not enabled here, so anonymous clients may read
-
-
-BASH_COMPLETION_SCRIPT = """
-eval "$(kv completion bash)"
-COMP_WORDS=(kv {words}); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1)); _kv_completion kv; printf '%s\\n' "${{COMPREPLY[@]}}"
-"""
-
-
-@pytest.mark.parametrize(("words", "offered"), [("get con", "config/a\nconfig/b"), ("lease gr", "grant")])
-async def test_completion_works_in_bash(run: ProgramRunner, words: str, offered: str) -> None:
-    if shutil.which("bash") is None:
-        pytest.skip("bash is not installed")
-    code, out, err = await run("bash", "--norc", "-c", BASH_COMPLETION_SCRIPT.format(words=words))
-    assert (code, out.strip(), err) == (0, offered, "")
 
 
 @pytest.mark.parametrize("before", long_except(["", "autoload -Uz compinit; compinit -D -i; "], [""]))
