@@ -3,6 +3,7 @@
 import os
 import shutil
 import sys
+import textwrap
 from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
@@ -29,6 +30,7 @@ _UNEXPECTED_VERDICT: Final = 1  # an exit code of `kv chaos suite`
 _FINDINGS_PER_CHECK_MAX: Final = 3
 _COUNTS_PER_CHECK_MAX: Final = 4
 _ERASE_LINE: Final = "\r\x1b[K"
+_WIDTH: Final = 79
 _LINE_S: Final = 5.0  # the interval between lines of progress, without a terminal
 
 
@@ -223,6 +225,8 @@ def _print_result(result: "RunResult") -> None:
         f"{document['verdict']}: {operations['ok']:,} operations succeeded, {operations['fail']:,} were refused, "
         f"{operations['info']:,} of unknown outcome, under {len(document['faults'])} faults"
     )
+    if document["verdict"] == "passed":
+        _print_untested(document)
 
     for check in document["checks"]:
         for finding in check["findings"][:_FINDINGS_PER_CHECK_MAX]:
@@ -230,6 +234,20 @@ def _print_result(result: "RunResult") -> None:
     for reason in _caveats(document):
         output.message(reason)
     output.message(f"report: {result.directory / 'report.html'} (history and results are in the same directory)")
+
+
+def _print_untested(document: dict[str, Any]) -> None:
+    """Print what "passed" says nothing about."""
+    undecided = [check for check in document["checks"] if check["verdict"] == "unknown"]
+    untested = {
+        "checks with nothing to judge": [f"{check['workload'] or 'all'}/{check['check']}" for check in undecided],
+        "faults not injected": [*(skipped["fault"] for skipped in document["skipped"]), *document["not_reached"]],
+        "faults not planned": document["not_planned"],
+    }
+    for what, names in untested.items():
+        if names:
+            line = f"not tested, {what}: {', '.join(names)}"
+            output.write_line(textwrap.fill(line, _WIDTH, subsequent_indent="  ", break_on_hyphens=False))
 
 
 def print_excuses(counts: Mapping[str, int]) -> None:

@@ -18,12 +18,12 @@ requests: only short intervals between two acknowledged operations count. A QUOR
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.checking.verdict import Findings, Result, first_findings
+from kvjepsen.checking.verdict import Findings, Result, Verdict, first_findings
 from kvjepsen.records import FINAL, GONE, History, Operation
 
 _GAP_NS_MAX: Final = 200 * 10**6
@@ -65,7 +65,7 @@ class Leases(Result):
 
 
 def check(history: History) -> Leases:
-    """Check every leased key in the history."""
+    """Check every leased key in the history. If no keepalive succeeded, the promise was not tested."""
     served = _ServedTime(op for op in history.operations if op.linearizable)
     faults = [fault.t_ns or 0 for fault in history.faults if not fault.f.startswith(_WALL_CLOCK_FAULTS)]
     terms = [(report.t_ns or 0, report.view["term"]) for report in history.observations if "term" in report.view]
@@ -81,7 +81,10 @@ def check(history: History) -> Leases:
         had_outage = served.between(since_ns, read_ns) < _LEASE_GRACE_NS - _GAP_NS_MAX
         return not Excuse.EXTENDED_LEASE.covers(leader_changes > 1 or had_fault or had_outage)
 
-    return _check_expiry_times(history, is_late)
+    result = _check_expiry_times(history, is_late)
+    if result.verdict is Verdict.VALID and not result.keepalives:
+        return replace(result, verdict=Verdict.UNKNOWN)
+    return result
 
 
 def check_deadlines(history: History) -> Leases:

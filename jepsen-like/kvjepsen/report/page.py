@@ -5,13 +5,14 @@ import hashlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from importlib import resources
+from itertools import product
 from typing import Final
 
 import numpy as np
 
 from kvjepsen import limits
 from kvjepsen.checking.labels import count_label
-from kvjepsen.records import PENDING, History, Operation
+from kvjepsen.records import ABSENT, FINAL, GONE, PENDING, UNMET, History, Operation
 from kvjepsen.report import markup, plots, timeline
 from kvjepsen.report.markup import Child, Html, join, printable, tag
 from kvjepsen.report.plots import latency_ms
@@ -82,6 +83,9 @@ def _verdict_reasons(run: Run) -> Iterator[Html]:
     untested = [*(skipped.fault for skipped in results.skipped), *results.not_reached]
     if untested:
         yield tag("p", tag("strong", "Never injected: "), markup.name_list(untested), class_="reason")
+    if results.verdict == "passed" and results.not_planned:
+        names = ", ".join(results.not_planned[: limits.REPORT_ROWS_MAX])
+        yield tag("p", tag("strong", "Faults not planned: "), names, class_="reason")
     if run.history_error is not None:
         yield tag("p", tag("strong", "Without history: "), run.history_error, class_="reason")
     if results.expected is not None:
@@ -258,11 +262,11 @@ def _capability_table(run: Run) -> Html | None:
 
 
 def draw_outcomes(run: Run) -> Html:
-    """Render the tables of outcomes by workload and latency by phase."""
+    """Render the tables of outcomes by workload and by level, and of latency by phase."""
     explanation = markup.note(
         "Refused counts every operation that had no effect: errors, unmet conditions, and superseded writes at ONE."
     )
-    return join(_workload_table(run), explanation, _phase_table(run))
+    return join(_workload_table(run), explanation, _level_table(run), _phase_table(run))
 
 
 def _workload_table(run: Run) -> Html:
@@ -279,22 +283,52 @@ def _outcome_row(name: str, counts: Counts) -> list[str]:
     return [name, f"{counts.ok:,}", f"{counts.fail:,}", f"{counts.info:,}"]
 
 
+def _level_table(run: Run) -> Html | None:
+    """The responses to the load. A write at ONE counts as served once it is acknowledged, whatever its receipt says."""
+    groups: dict[tuple[str | None, bool], list[Operation]] = {}
+    for op in run.history.operations:
+        if op.client != FINAL:
+            groups.setdefault((op.level, op.f == "read"), []).append(op)
+
+    rows = []
+    for level, is_read in product(("one", "quorum", "all"), (False, True)):
+        if operations := groups.get((level, is_read)):
+            served = [op for op in operations if _was_served(op)]
+            refused = sum(op.outcome == "fail" and not _was_served(op) for op in operations)
+            counts = (len(served), refused, len(operations) - len(served) - refused)
+            name = f"{'reads' if is_read else 'writes'} at {level.upper()}"
+            rows.append([name, *map(markup.statistic, counts), *_latency_percentiles(served)])
+    if not rows:
+        return None
+
+    head = ["level", "served", "refused", "no outcome", "median wait", "99th percentile", "longest"]
+    note = markup.note("By level, an unmet condition counts as served, and so does a write at ONE with its receipt.")
+    return join(markup.table(head, rows, "figures"), note)
+
+
+def _was_served(op: Operation) -> bool:
+    if op.level == "one" and op.f != "read":
+        return _one_outcome(op) in ("committed", "superseded", "open")
+    return op.outcome == "ok" or (op.outcome == "fail" and op.error in (UNMET, ABSENT, GONE))
+
+
 def _phase_table(run: Run) -> Html | None:
     phases = run.results.phases[: limits.REPORT_ROWS_MAX]
     rows = []
     for phase in phases:
         until = run.end_of(phase)
         started = [op for op in run.history.operations if op.t_ns is not None and phase.from_ns <= op.t_ns < until]
+        successes = [op for op in started if op.outcome == "ok"]
         succeeded = run.results.operations.ok_by_phase.get(phase.name)
-        rows.append([phase.name, markup.statistic(succeeded), *_latency_percentiles(started)])
+        rows.append([phase.name, markup.statistic(succeeded), *_latency_percentiles(successes)])
 
     head = ["phase", "succeeded", "median latency", "99th percentile", "slowest"]
     return markup.table(head, rows, "figures") if rows else None
 
 
 def _latency_percentiles(operations: Sequence[Operation]) -> list[str]:
-    """Format the median, the 99th percentile and the maximum of the successful operations' latencies."""
-    measured = [latency_ms(op) for op in operations if op.outcome == "ok"]
+    """Format the median, the 99th percentile and the maximum of the operations' latencies."""
+    measured = [latency_ms(op) for op in operations]
     latencies_ms = [ms for ms in measured if ms is not None]
     if not latencies_ms:
         return ["-"] * 3

@@ -128,6 +128,7 @@ class Results(msgspec.Struct):
     faults: list[FaultRecord] = []
     skipped: list[SkippedFault] = []
     not_reached: list[str] = []  # the faults whose turn did not come before the run ended
+    not_planned: list[str] = []  # the kinds of faults that the run was not asked to inject
     checks: list[Check] = []
     vacuous: list[str] = []  # the reasons why the run proves too little
     problem: str | None = None  # the error that aborted the run

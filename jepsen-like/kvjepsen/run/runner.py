@@ -333,6 +333,7 @@ def _check_and_report(
     injected = {fault.fault for fault in record.faults}
     # A name may stand for a pair of faults. It was reached only if both were injected.
     reached = tuple(name for name in record.possible_faults if injected.issuperset(split_pair(name)))
+    planned = {part for name in plan.faults for part in split_pair(name)}
     document = {
         "version": 1,
         "verdict": verdict,
@@ -361,6 +362,7 @@ def _check_and_report(
         "faults": [asdict(fault) for fault in record.faults],
         "skipped": [{"fault": name, "why": why} for name, why in record.skipped],
         "not_reached": [name for name in record.possible_faults if name not in reached],
+        "not_planned": [name for name in FAULTS if name not in planned],
         "checks": [evaluation.check_json(workload, check) for workload, check in checks],
         "excuses": dict(sorted(excuses.items())),
         "vacuous": vacuity_reasons,

@@ -18,13 +18,14 @@ _KEEPALIVE_SHARE: Final = 0.15
 _ABANDONED_READ_SHARE: Final = 0.2
 
 
-@dataclass(frozen=True)
+@dataclass
 class _LeasedKey:
     """A key and its lease."""
 
     key: str
     lease: int
     ttl_s: float
+    was_renewed: bool = False
 
 
 class LeasedKeys(Workload):
@@ -47,6 +48,8 @@ class LeasedKeys(Workload):
         chance = worker.rng.random()
         if leased is None:
             await self._create_leased_key(worker)
+        elif not leased.was_renewed:  # by chance alone, a short or slow run might renew no lease in time
+            await self._keep_alive(worker, leased)
         elif chance < _ABANDONED_SHARE:
             self._abandoned.append(self._leased.pop(worker).key)
         elif chance < _ABANDONED_SHARE + _KEEPALIVE_SHARE:
@@ -81,6 +84,7 @@ class LeasedKeys(Workload):
             self._leased[worker] = _LeasedKey(key, lease, ttl_s)
 
     async def _keep_alive(self, worker: Worker, leased: _LeasedKey) -> None:
+        leased.was_renewed = True
         until_ns = time.monotonic_ns() + int(leased.ttl_s * 1e9)
         is_alive = await worker.keep_alive(leased.key, leased.lease, until_ns, READ_S_MAX)
         if is_alive is False:

@@ -29,7 +29,7 @@ from kvjepsen.workloads.workload import (
 )
 from kvstore.client import AsyncClient
 from kvstore.client.txn import Delete, Put, Step
-from kvstore.errors import Compacted, KvError, LocalError
+from kvstore.errors import CannotConnect, Compacted, ConnectionLost, DeadlineExceeded, KvError, LocalError, Unavailable
 from kvstore.util.tasks import Tasks
 
 _HISTORY_KEY: Final = "watch/changes"  # the history records all changes under this key, whichever keys they touch
@@ -40,6 +40,7 @@ _TRANSACTION_KEYS_MAX: Final = 5
 _CATCH_UP_S_MAX: Final = 60.0
 _RETRY_S: Final = 0.1
 _EVENTS_PER_LINE: Final = 1_000
+_NOT_BEGUN: Final = (CannotConnect, ConnectionLost, DeadlineExceeded, Unavailable)  # a node is down, frozen or cut off
 
 
 class _Event(NamedTuple):
@@ -69,6 +70,8 @@ class _Watcher:
                     return
                 except Compacted as compacted:
                     self._skip_compacted(compacted)
+                except _NOT_BEGUN:  # a watch resumes by itself only once it has begun
+                    await asyncio.sleep(_RETRY_S)
                 except (KvError, LocalError) as error:
                     self.error = error.code if isinstance(error, KvError) else type(error).__name__
 

@@ -13,7 +13,7 @@ from kvjepsen.run.plan import BadPlan, Plan
 from kvjepsen.workloads import WORKLOADS, watch
 from kvjepsen.workloads.workload import WorkloadContext
 from kvstore.client import AsyncClient
-from kvstore.errors import DeadlineExceeded, StorageFull
+from kvstore.errors import CannotConnect, DeadlineExceeded, InternalError, StorageFull
 from tests.support.harness.recorded import parse_history
 
 OPERATIONS = 40
@@ -75,6 +75,22 @@ async def test_watch_is_undecided_if_its_last_change_is_refused(endpoint, monkey
     monkeypatch.setattr(watch, "_CATCH_UP_S_MAX", 3.0)
     verdict, _ = await run_workload("watch", endpoint)
     assert verdict is Verdict.UNKNOWN
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [(CannotConnect, Verdict.VALID), (DeadlineExceeded, Verdict.VALID), (InternalError, Verdict.INVALID)],
+)
+async def test_watcher_tries_again_only_if_it_could_not_connect(endpoint, monkeypatch, error, expected):
+    watch_once = watch._Watcher._watch_once
+
+    async def fail_once(*_):
+        monkeypatch.setattr(watch._Watcher, "_watch_once", watch_once)
+        raise error("the first attempt")
+
+    monkeypatch.setattr(watch._Watcher, "_watch_once", fail_once)
+    verdict, _ = await run_workload("watch", endpoint)
+    assert verdict is expected
 
 
 async def test_watch_ignores_the_changes_of_an_earlier_run(endpoint):

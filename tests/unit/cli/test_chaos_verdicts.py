@@ -78,3 +78,19 @@ def test_summary_of_a_real_run_says_what_its_counts_count(monkeypatch, tmp_path)
 
     _, shown = kv("chaos", "run", "--out", str(tmp_path / "new"))
     assert "published: 1,200, delivered: 173, redelivered: 24" in shown
+
+
+def test_passed_is_followed_by_what_was_not_tested(monkeypatch, tmp_path):
+    document = json.loads((write_run(tmp_path, "stale") / "results.json").read_text())
+    document |= {"verdict": "passed", "not_planned": ["power", "reset"], "not_reached": ["kill"], "skipped": []}
+    document["checks"] = [{"workload": "lease", "check": "lease", "verdict": "unknown", "counts": {}, "findings": []}]
+    result = SimpleNamespace(document=document, verdict="passed", directory=tmp_path)
+    monkeypatch.setattr("kvjepsen.run.runner.run", Mock(return_value=result))
+
+    _, shown = kv("chaos", "run", "--out", str(tmp_path / "new"))
+
+    assert shown.splitlines()[-3:] == [
+        "not tested, checks with nothing to judge: lease/lease",
+        "not tested, faults not injected: kill",
+        "not tested, faults not planned: power, reset",
+    ]

@@ -66,6 +66,11 @@ def test_history_without_reads_is_unknown() -> None:
     assert leases.check(history(ATTACH_OP)).verdict is Verdict.UNKNOWN
 
 
+def test_lease_that_was_never_renewed_is_unknown_unless_it_ended_early() -> None:
+    assert leases.check(history(ATTACH_OP, read(1, 2, 3))).verdict is Verdict.UNKNOWN
+    assert leases.check(history(ATTACH_OP, read(None, 2, 3))).verdict is Verdict.INVALID
+
+
 def background_writes(until_ms: int, outage: range = range(0)) -> list[Operation]:
     """Acknowledged puts of other keys, every 100 ms."""
     times = (at for at in range(100, until_ms, 100) if at not in outage)

@@ -3,7 +3,7 @@
 import json
 import re
 from html.parser import HTMLParser
-from itertools import pairwise
+from itertools import count, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +13,7 @@ from kvjepsen import limits, report
 from kvjepsen.formats import read_history
 from kvjepsen.records import FINAL, Observation, Recorder
 from kvjepsen.report.markup import Html, printable, statistic, tag
-from kvjepsen.report.page import _count_one_outcomes
+from kvjepsen.report.page import _count_one_outcomes, _level_table, draw_verdict
 from kvjepsen.report.plots import Point, _downsample
 from kvjepsen.report.results import BadResults, FindingRecord, read_run
 from kvjepsen.report.timeline import CompressedTimeAxis, _state_segments, select_window
@@ -411,3 +411,34 @@ def test_a_write_at_one_whose_receipt_was_not_read_counts_as_acknowledged(tmp_pa
             recorder.info(recorder.invoke(process, "write", key="k", value=process, level="one"), error)
 
     assert _count_one_outcomes(read_history(path)) == {"open": 1, "silent": 1}
+
+
+def test_refusals_and_waits_are_given_by_level(tmp_path):
+    directory = write_run(tmp_path, "stale")
+    with (directory / "history.jsonl").open("wb") as sink:
+        recorder = Recorder(sink, count(START_NS, 2_000_000).__next__)
+        pending = recorder.invoke(1, "write", value=1, level="one")
+        recorder.info(pending, "pending")
+        recorder.fail(recorder.invoke(2, "write", value=2, level="quorum"), "precondition_failed")
+        recorder.fail(recorder.invoke(2, "write", value=3, level="all"), "no_quorum")
+        recorder.info(recorder.invoke(3, "write", value=4, level="all"), "timeout")
+        recorder.ok(recorder.invoke(2, "read", level="all"))
+        recorder.ok(recorder.invoke(2, "read", level="one", client=FINAL))
+        recorder.fail(pending, "superseded")
+
+    text = " ".join(Page(_level_table(read_run(directory))).pieces)
+
+    assert re.findall(r"(\w+ at \w+) (\d) (\d) (\d) (\S+)", text) == [
+        ("writes at ONE", "1", "0", "0", "2.0"),
+        ("writes at QUORUM", "1", "0", "0", "2.0"),
+        ("writes at ALL", "0", "1", "1", "-"),
+        ("reads at ALL", "1", "0", "0", "2.0"),
+    ]
+
+
+def test_run_that_passed_names_the_faults_that_were_not_planned(tmp_path):
+    run = read_run(write_run(tmp_path, "stale"))
+    run.results.verdict = "passed"
+    run.results.not_planned = ["power", "reset"]
+
+    assert "Faults not planned: </strong>power, reset" in draw_verdict(run)
