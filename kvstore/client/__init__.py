@@ -7,7 +7,7 @@ async with AsyncClient(["http://127.0.0.1:8480"]) as client:
     record = await client.get(b"greeting")
 ```
 
-May import only what needs no server: `model`, `config`, `tls`, `util`, `balancing`, `errors` and `limits`.
+May import only what needs no server: `model`, `schema`, `config`, `tls`, `util`, `balancing`, `errors` and `limits`.
 """
 
 from typing import TYPE_CHECKING

@@ -16,7 +16,6 @@ revisions and lease 0, and every comparison of its value fails. Two steps of a l
 read it. Transactions can be nested one level deep.
 """
 
-import base64
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -25,7 +24,7 @@ from typing import Any, Final, Literal, NamedTuple
 from kvstore.client.arguments import HasId, InvalidArgument, lease_number, refuse_empty_bounds
 from kvstore.client.data import Data, as_bytes
 from kvstore.client.events import Event, event_ids, fields_json
-from kvstore.client.results import bytes_field, foreign, key_json, record_from_json, text_json
+from kvstore.client.results import foreign, key_json, record_from_json, text_json
 from kvstore.model.results import Record
 
 Target = Literal["value", "version", "create_revision", "mod_revision", "lease", "exists"]
@@ -384,60 +383,7 @@ def _result(response: dict[str, Any], step: Step) -> StepDone:
 
 
 def parse_steps(document: Any) -> tuple[list[Comparison], list[Step], list[Step]]:
-    """The three lists of a document in the shape of the API. Raises ValueError with a message for users."""
-    if not isinstance(document, dict):
-        raise ValueError('a transaction is an object with the lists "compare", "then" and "else"')
-    if unknown := document.keys() - {"compare", "then", "else"}:
-        raise ValueError(f"{min(unknown)!r} is unknown; there are compare, then and else")
-    for name in document:
-        if not isinstance(document[name], list) or not all(isinstance(item, dict) for item in document[name]):
-            raise ValueError(f'"{name}" must be a list of objects')
+    """The three lists of a document in the shape of the API. Raises ValueError for one that does not fit its schema."""
+    from kvstore.client._txn_documents import lists_of  # few programs need the schema
 
-    return (
-        [_comparison(item) for item in document.get("compare", ())],
-        [_step(item) for item in document.get("then", ())],
-        [_step(item) for item in document.get("else", ())],
-    )
-
-
-def _comparison(item: dict[str, Any]) -> Comparison:
-    target: Any = item.get("target", "mod_revision")
-    to: Any
-    if target == "value":
-        to = bytes_field(item, "to")
-    elif target == "exists":
-        to = item.get("to", True)
-    else:
-        to = item.get("to", False)
-    if not isinstance(to, (bytes, int)):
-        raise ValueError(f"{target} is compared to a whole number")
-    return Comparison(target, bytes_field(item, "key"), item.get("relation", "="), to)
-
-
-def _step(item: dict[str, Any]) -> Step:
-    kinds: dict[Any, type[Step]] = {name: kind for kind, name in _NAMES.items()}
-    kind = kinds.get(item.get("op"))
-    if kind is None:
-        raise ValueError(f'"op" must be one of {", ".join(_NAMES.values())}')
-
-    if kind is Txn:
-        return Txn(*parse_steps({name: member for name, member in item.items() if name != "op"}))
-    if kind in (DeleteRange, Range):
-        bounds = {
-            name: bytes_field(item, name)
-            for name in ("prefix", "start", "end")
-            if name in item or f"{name}_base64" in item
-        }
-        if kind is DeleteRange:
-            return DeleteRange(**bounds)
-        return Range(**bounds, limit=int(item.get("limit", 0)), reverse=bool(item.get("reverse", False)))
-    if kind is Append:
-        encoded = {name: base64.b64decode(value) for name, value in item.get("fields_base64", {}).items()}
-        return Append(str(item.get("stream", "")), {**item.get("fields", {}), **encoded})
-    if kind is Acknowledge:
-        return Acknowledge(str(item.get("stream", "")), str(item.get("group", "")), [*map(str, item.get("ids", ()))])
-
-    key = bytes_field(item, "key")
-    if kind is Put:
-        return Put(key, bytes_field(item, "value"), int(item.get("lease", 0)), bool(item.get("keep_lease", False)))
-    return Get(key) if kind is Get else Delete(key)
+    return lists_of(document)

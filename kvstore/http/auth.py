@@ -32,16 +32,7 @@ from kvstore.http.operations import (
     structured,
 )
 from kvstore.http.parse import Parameter
-from kvstore.http.request import (
-    Base64Text,
-    PlainText,
-    Request,
-    Services,
-    plain_bytes,
-    read_body_as,
-    structured_answer,
-    supported_token_of,
-)
+from kvstore.http.request import Request, Services, read_body_as, structured_answer, supported_token_of
 from kvstore.model import commands
 from kvstore.model.auth import (
     AUTH_DISABLE,
@@ -72,6 +63,7 @@ from kvstore.model.primitives import prefix_end
 from kvstore.model.results import OpResult
 from kvstore.net.listener import client_address
 from kvstore.node import queries
+from kvstore.schema.members import Base64Text, PlainText, optional_bytes, refuse_empty_bounds
 from kvstore.state.auth import User
 
 # Enabling auth, tokens, and signing keys.
@@ -315,8 +307,8 @@ class NewRoleBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class PermissionBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Verbs on one key, on the keys with a prefix (empty: all keys), or on the keys from `start` up to `end`. `end` is
-    exclusive; if it is empty or left out there is no upper bound.
+    """Verbs on one key, on the keys with a prefix, or on the keys from `start` up to but excluding `end`. Either bound
+    may be left out. A grant takes no empty prefix or bound; all keys start at the byte 0.
     """
 
     verbs: Annotated[list[Verb], Meta(min_length=1)]
@@ -329,7 +321,7 @@ class PermissionBody(msgspec.Struct, forbid_unknown_fields=True):
     end: PlainText = UNSET
     end_base64: Base64Text = UNSET
 
-    def permission(self) -> Permission:
+    def permission(self, *, granting: bool) -> Permission:
         """As a tuple of `kvstore.model.auth`. Raises BadRequest, KeyTooLong."""
         key = self._bytes_of("key")
         prefix = self._bytes_of("prefix")
@@ -337,7 +329,9 @@ class PermissionBody(msgspec.Struct, forbid_unknown_fields=True):
         end = self._bytes_of("end")
         has_range = start is not None or end is not None
         if [key is not None, prefix is not None, has_range].count(True) != 1:
-            raise BadRequest("give a key, a prefix (empty for all keys), or start and end")
+            raise BadRequest("give a key, a prefix, or start and end")
+        if granting:
+            refuse_empty_bounds((prefix, start, end))
 
         span: tuple[bytes, bytes | None]
         if key is not None:
@@ -346,6 +340,8 @@ class PermissionBody(msgspec.Struct, forbid_unknown_fields=True):
             span = single_key_range(key)
         elif prefix is not None:
             span = prefix, prefix_end(prefix)
+        elif start == b"\0" and not end:
+            span = b"", None  # the same keys, but this also covers a read of the empty prefix
         else:
             span = start or b"", end or None
             check_range(*span)
@@ -360,9 +356,7 @@ class PermissionBody(msgspec.Struct, forbid_unknown_fields=True):
 
     def _bytes_of(self, name: str) -> bytes | None:
         """The member `name` or `name_base64`; None if both are absent."""
-        plain = getattr(self, name)
-        encoded = getattr(self, f"{name}_base64")
-        return None if plain is UNSET and encoded is UNSET else plain_bytes(name, plain, encoded)
+        return optional_bytes(name, getattr(self, name), getattr(self, f"{name}_base64"))
 
 
 class UserBody(msgspec.Struct):
@@ -579,7 +573,8 @@ async def _change_permission(services: Services, request: Request, raw_key: str,
     timeout_s = parse.timeout_option(query)
     name = name_of(raw_key, "role")
     body, took_s = await read_body_as(services, request, PermissionBody, timeout_s=timeout_s)
-    return await changed(services, request, action, (name, *body.permission()), timeout_s - took_s)
+    permission = body.permission(granting=action == ROLE_GRANT)
+    return await changed(services, request, action, (name, *permission), timeout_s - took_s)
 
 
 def _role(name: str, permissions: list[Permission]) -> RoleBody:

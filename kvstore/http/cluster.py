@@ -113,7 +113,7 @@ async def remove_member(services: Services, request: Request, raw_key: str, quer
 class NewLeader(msgspec.Struct, forbid_unknown_fields=True):
     """Body of `POST /v1/cluster/leader`."""
 
-    name: str | None = None
+    name: Annotated[str, Meta(min_length=1)] | None = None
 
 
 TRANSFER_LEADER: Final = Operation(

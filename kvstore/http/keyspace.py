@@ -288,11 +288,11 @@ async def delete_keys(services: Services, request: Request, raw_key: str, query:
     """Deletes the first keys of a range, of all types. Repeat it until none is left."""
     params = DELETE_KEYS.query.parse(query)
     if not params.keys() & {parameter.name for parameter in _RANGE}:
-        raise BadRequest("no keys are named: give key, prefix, or start and end; an empty prefix means all keys")
+        raise BadRequest("no keys are named: give key, prefix, or start and end")
 
     level = _WRITE_LEVEL.of(params)
     deadline = _deadline(params)
-    start, end = _range_of(params)
+    start, end = _range_of(params, deleting=True)
     op = commands.DeleteKeys(
         start, end, limits.DELETE_PART_KEYS_MAX, keys.DELETE_PART_BYTES_MAX, idempotency_token_of(request)
     )
@@ -408,10 +408,10 @@ async def _with_remaining_time(services: Services, page: list[_Timed], level: Le
     return [item._replace(ttl_ms=max(left_ms[item.lease], 1)) if item.lease else item for item in page]
 
 
-def _range_of(params: Params) -> tuple[bytes, bytes | None]:
+def _range_of(params: Params, *, deleting: bool = False) -> tuple[bytes, bytes | None]:
     key = _KEY.of(params)
     if key is None:
-        return parse.bounds(params)
+        return parse.bounds(params, deleting=deleting)
     if params.keys() & {"prefix", "start", "end"}:
         raise BadRequest("give key or a range, not both")
     return key, successor(key)

@@ -3,15 +3,13 @@ routes share.
 """
 
 import asyncio
-import base64
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
-from typing import Annotated, Any, ClassVar, Final, Protocol, TypeVar
+from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 import msgspec
 from aiohttp import StreamReader, hdrs, web
 from aiohttp.http import HttpVersion, HttpVersion11
-from msgspec import UNSET, Meta
 from multidict import MultiMapping
 
 from kvstore import limits
@@ -132,6 +130,7 @@ _STAMP: Final = "KV-Stamp"
 _PENDING: Final = "KV-Pending"
 REQUEST_ID: Final = "X-Request-Id"
 TRACEPARENT: Final = "traceparent"
+_PLAIN_CODINGS: Final = {hdrs.CONTENT_ENCODING: "identity", hdrs.TRANSFER_ENCODING: "chunked"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,6 +217,21 @@ async def read_body(
     finally:
         account.evict = None  # a request that is being executed cannot be dropped
     return b"".join(parts), asyncio.get_running_loop().time() - began
+
+
+async def refuse_ignored_input(request: Request, budget: MemoryBudget) -> None:
+    """Raises BadRequest for what no handler would heed: a coding of the body, or any body of a DELETE."""
+    for header, plain_coding in _PLAIN_CODINGS.items():
+        if any(coding.lower() != plain_coding for coding in request.headers.getall(header, ())):
+            raise BadRequest(f"{header} can only be {plain_coding}: bodies are never decoded; nothing was done")
+
+    if request.method == "DELETE":
+        # Only reading tells whether a chunked body is empty.
+        try:
+            with budget.account("requests") as account:
+                await read_body(request, 0, account)
+        except TooLarge:
+            raise BadRequest("a DELETE takes no body: give its parameters in the query; nothing was done") from None
 
 
 def _too_slow(size: int, declared: int | None, timeout_s: float) -> Overloaded | BadRequest:
@@ -500,22 +514,6 @@ async def awaited(call: KeyCall, services: Services, request: Request, raw_key: 
 _Body = TypeVar("_Body")
 
 
-# The schemas describe JSON. `plain_bytes` validates these members, because in msgpack they may be bytes.
-PlainText = Annotated[Any, Meta(extra_json_schema={"type": "string"})]
-Base64Text = Annotated[Any, Meta(extra_json_schema={"type": "string", "contentEncoding": "base64"})]
-
-
-class Keyed(msgspec.Struct, forbid_unknown_fields=True):
-    """Bytes are text under the plain name, or base64 under the other; in msgpack they may be bytes under the plain
-    one.
-    """
-
-    EITHER: ClassVar[tuple[str, ...]] = ("key",)
-
-    key: Annotated[PlainText, Meta(extra_json_schema={"minLength": 1, "maxLength": limits.KEY_BYTES_MAX})] = UNSET
-    key_base64: Base64Text = UNSET
-
-
 async def read_body_as(
     services: Services,
     request: Request,
@@ -539,18 +537,6 @@ async def read_body_as(
 def media_type(request: Request) -> str:
     """The media type of the body, without parameters; JSON if the request names none."""
     return request.headers.get(hdrs.CONTENT_TYPE, JSON).partition(";")[0].strip().lower()
-
-
-def plain_bytes(name: str, plain: Any, encoded: Any) -> bytes:
-    """The bytes in one of two members: text (or bytes, in msgpack), or base64. Raises BadRequest."""
-    if encoded is UNSET and isinstance(plain, (str, bytes)):
-        return plain.encode() if isinstance(plain, str) else plain
-    if plain is UNSET and isinstance(encoded, str):
-        try:
-            return base64.b64decode(encoded, validate=True)
-        except ValueError as error:
-            raise BadRequest(f"{name}_base64 is not valid base64") from error
-    raise BadRequest(f'give "{name}", which is text, or "{name}_base64"')
 
 
 def structured_offer(request: Request) -> str:

@@ -266,4 +266,4 @@ def refused_headers(route: Route) -> tuple[str, ...]:
     heeded = {header.name for header in route.operation.headers}
     # A range or list has no entity tag, so If-None-Match on a read never matches and can be ignored.
     conditions = (hdrs.IF_MATCH,) if route.read else (hdrs.IF_MATCH, hdrs.IF_NONE_MATCH, hdrs.CONTENT_RANGE)
-    return tuple(name for name in (*conditions, LEVEL_HEADER) if name not in heeded)
+    return tuple(name for name in (*conditions, hdrs.IF_UNMODIFIED_SINCE, LEVEL_HEADER) if name not in heeded)

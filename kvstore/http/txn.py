@@ -2,10 +2,10 @@
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Annotated, Any, ClassVar, Final, Literal, assert_never
+from typing import Annotated, Any, Final, Literal, assert_never
 
 import msgspec
-from msgspec import UNSET, Meta
+from msgspec import Meta
 
 from kvstore import limits
 from kvstore.errors import (
@@ -30,19 +30,15 @@ from kvstore.http.operations import (
     structured,
 )
 from kvstore.http.request import (
-    Base64Text,
-    Keyed,
-    PlainText,
     Request,
     Services,
     idempotency_token_of,
-    plain_bytes,
     read_body_as,
     structured_answer,
     structured_offer,
     supported_token_of,
 )
-from kvstore.http.streams import AcknowledgeBody, event_id_of, fields_of
+from kvstore.http.streams import event_id_of, fields_of
 from kvstore.model import commands, stream_actions, transactions, txn_steps
 from kvstore.model.commands import KEEP_LEASE
 from kvstore.model.footprints import first_key
@@ -52,6 +48,19 @@ from kvstore.model.streams import show_id
 from kvstore.model.txn_steps import Comparison, Step
 from kvstore.node import queries
 from kvstore.node.writes import awaited_writes
+from kvstore.schema.members import plain_bytes
+from kvstore.schema.transactions import (
+    AcknowledgeStep,
+    AnyStep,
+    AppendStep,
+    CompareBody,
+    DeleteRangeStep,
+    DeleteStep,
+    GetStep,
+    InnerTxnStep,
+    RangeStep,
+    TxnBody,
+)
 
 _RELATIONS: Final = {
     "=": transactions.EQUAL,
@@ -67,107 +76,6 @@ _TARGETS: Final = {
     "lease": transactions.TARGET_LEASE,
     "exists": transactions.TARGET_EXISTS,
 }
-
-
-class CompareBody(Keyed, forbid_unknown_fields=True):
-    """One comparison. `to` is a whole number; text for a value, or `to_base64`; true or false for `exists`."""
-
-    target: Literal["value", "version", "create_revision", "mod_revision", "lease", "exists"] = "mod_revision"
-    relation: Literal["=", "!=", "<", ">"] = "="
-    to: Annotated[Any, Meta(extra_json_schema={"type": ["integer", "string", "boolean"]})] = UNSET
-    to_base64: Base64Text = UNSET
-
-
-class PutStep(Keyed, forbid_unknown_fields=True, tag_field="op", tag="put"):
-    """Put a value under a key. Without `lease` the key then has none; `keep_lease` keeps its present one."""
-
-    EITHER: ClassVar[tuple[str, ...]] = ("key", "value")
-
-    value: PlainText = UNSET
-    value_base64: Base64Text = UNSET
-    lease: Annotated[int, Meta(ge=0, le=limits.REVISION_MAX)] = 0
-    keep_lease: bool = False
-
-
-class GetStep(Keyed, forbid_unknown_fields=True, tag_field="op", tag="get"):
-    """Read one key, as it was before the transaction."""
-
-
-class DeleteStep(Keyed, forbid_unknown_fields=True, tag_field="op", tag="delete"):
-    """Delete one key; one that is absent is no error."""
-
-
-class _Bounds(msgspec.Struct, forbid_unknown_fields=True):
-    prefix: PlainText = UNSET
-    prefix_base64: Base64Text = UNSET
-    start: PlainText = UNSET
-    start_base64: Base64Text = UNSET
-    end: PlainText = UNSET
-    end_base64: Base64Text = UNSET
-
-    def span(self) -> tuple[bytes, bytes | None]:
-        """The range: from the first key up to the second, exclusive. Raises BadRequest."""
-        has_start = self.start is not UNSET or self.start_base64 is not UNSET
-        has_end = self.end is not UNSET or self.end_base64 is not UNSET
-        if self.prefix is not UNSET or self.prefix_base64 is not UNSET:
-            if has_start or has_end:
-                raise BadRequest("give prefix, or start and end, not both")
-            prefix = plain_bytes("prefix", self.prefix, self.prefix_base64)
-            return prefix, prefix_end(prefix)
-
-        if not has_start and not has_end:
-            raise BadRequest("no keys are named: give prefix, or start and end; an empty prefix means all keys")
-        start = plain_bytes("start", self.start, self.start_base64) if has_start else b""
-        end = plain_bytes("end", self.end, self.end_base64) if has_end else None
-        return start, end
-
-
-class DeleteRangeStep(_Bounds, forbid_unknown_fields=True, tag_field="op", tag="delete_range"):
-    """Delete all keys of a range."""
-
-
-class RangeStep(_Bounds, forbid_unknown_fields=True, tag_field="op", tag="range"):
-    """Read a range, as it was before the transaction. `limit` 0: all of it."""
-
-    limit: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
-    reverse: bool = False
-
-
-class AppendStep(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", tag="append"):
-    """Append an event to a stream, atomically with the rest of the transaction."""
-
-    stream: Annotated[str, Meta(min_length=1, max_length=limits.KEY_BYTES_MAX)]
-    fields: dict[str, str] = {}
-    fields_base64: dict[str, str] = {}
-
-
-class AcknowledgeStep(AcknowledgeBody, kw_only=True, forbid_unknown_fields=True, tag_field="op", tag="acknowledge"):
-    """Acknowledge events for a group. If one of them is not pending, the transaction changes nothing."""
-
-    stream: Annotated[str, Meta(min_length=1, max_length=limits.KEY_BYTES_MAX)]
-
-
-# Transactions nest one level deep: the inner one has no `txn` step.
-_InnerStep = PutStep | GetStep | DeleteStep | DeleteRangeStep | RangeStep | AppendStep | AcknowledgeStep
-
-
-class InnerTxnStep(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", tag="txn", rename={"otherwise": "else"}):
-    """A transaction within a transaction."""
-
-    compare: list[CompareBody] = []
-    then: list[_InnerStep] = []
-    otherwise: list[_InnerStep] = []
-
-
-_Step = _InnerStep | InnerTxnStep
-
-
-class TxnBody(msgspec.Struct, forbid_unknown_fields=True, rename={"otherwise": "else"}):
-    """Body of `POST /v1/txn`: `then` is executed if all comparisons hold, otherwise `else`."""
-
-    compare: list[CompareBody] = []
-    then: list[_Step] = []
-    otherwise: list[_Step] = []
 
 
 class TxnAnswerBody(msgspec.Struct):
@@ -348,27 +256,24 @@ def _lists(body: TxnBody | InnerTxnStep) -> tuple[tuple[Comparison, ...], tuple[
 
 def _comparison(body: CompareBody) -> Comparison:
     key = plain_bytes("key", body.key, body.key_base64)
-    to: Any = body.to
-    if body.target == "value":
-        if isinstance(to, (bool, int)):
-            raise BadRequest("a comparison of a value needs text in to, or to_base64")
-        to = plain_bytes("to", to, body.to_base64)
-    elif body.target == "exists":
-        if to is not UNSET and not isinstance(to, bool):
-            raise BadRequest("exists must be compared to true or false")
-        to = 1 if to is UNSET else int(to)
-    elif not isinstance(to, int) or isinstance(to, bool):
-        raise BadRequest(f"{body.target} must be compared to a whole number")
+    operand = body.operand()
+    to = operand if isinstance(operand, bytes) else int(operand)  # the log has 0 and 1 for a bool
     return Comparison(_TARGETS[body.target], key, _RELATIONS[body.relation], to)
 
 
-def _step(body: _Step) -> Step:
+def _span(body: DeleteRangeStep | RangeStep) -> tuple[bytes, bytes | None]:
+    """The range: from the first key up to the second, exclusive."""
+    prefix, start, end = body.bounds()
+    return (start or b"", end) if prefix is None else (prefix, prefix_end(prefix))
+
+
+def _step(body: AnyStep) -> Step:
     if isinstance(body, InnerTxnStep):
         return txn_steps.Nested(*_lists(body))
     if isinstance(body, DeleteRangeStep):
-        return txn_steps.DeleteRange(*body.span())
+        return txn_steps.DeleteRange(*_span(body))
     if isinstance(body, RangeStep):
-        return txn_steps.Range(*body.span(), body.limit, int(body.reverse))
+        return txn_steps.Range(*_span(body), body.limit, int(body.reverse))
     if isinstance(body, AppendStep):
         packed = fields_of(body.fields, body.fields_base64)
         add = stream_actions.Add(id=b"", event=packed, trim=None, must_exist=0)  # the stream chooses the id

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from kvstore.config import load
-from kvstore.http.txn import TxnBody
+from kvstore.schema.transactions import TxnBody
 from tests.support.commands import ROOT
 from tests.support.pages import Block, blocks, names, prose
 

@@ -388,11 +388,11 @@ async def _enable_auth(cluster: Cluster) -> dict[str, str]:
                 await client.add_role(user)
                 await client.add_user(user, PASSWORD)
                 await client.grant_role(user, user)
-                await client.grant_permission(user, ("lease",), prefix=b"")
+                await client.grant_permission(user, ("lease",), start=b"\0")
                 tokens[user], _ = await client.get_token(user, PASSWORD)
             await client.grant_permission(user, everything, start=start, end=end)
 
-        await client.grant_permission("api", ("read", "watch"), prefix=b"")
+        await client.grant_permission("api", ("read", "watch"), start=b"\0")
         tokens["root"], _ = await client.get_token("root", PASSWORD)
     return tokens
 

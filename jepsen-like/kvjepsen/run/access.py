@@ -117,7 +117,7 @@ def as_environment(settings: dict[str, Any]) -> dict[str, str]:
 def grant_certificate_access(root: Client) -> None:
     """Give the client certificate of a local cluster full access."""
     root.add_role(CLIENT_CERT_NAME)
-    root.grant_permission(CLIENT_CERT_NAME, ("read", "write", "delete", "watch", "lease", "admin"), prefix=b"")
+    root.grant_permission(CLIENT_CERT_NAME, ("read", "write", "delete", "watch", "lease", "admin"), start=b"\0")
     root.add_user(CLIENT_CERT_NAME)
     root.grant_role(CLIENT_CERT_NAME, CLIENT_CERT_NAME)
 

@@ -127,7 +127,7 @@ class AuthCalls(Calls):
         timeout_s: Duration | None = None,
     ) -> int:
         """Grants a role `verbs` (read, write, delete, watch, lease, admin) on a key, a prefix, or from `start` up to
-        but excluding `end`.
+        but excluding `end`. An empty prefix or bound is refused: all keys are `start="\\0"`.
         """
         body = _permission(verbs, key=key, prefix=prefix, start=start, end=end)
         return await self._change_auth("POST", f"/v1/auth/roles/{quote(role, safe='')}/grant", body, timeout_s)

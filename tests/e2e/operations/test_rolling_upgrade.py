@@ -183,7 +183,7 @@ def test_user_names_and_sessions_survive_an_upgrade(tmp_path: Path, wheels: tupl
             for user in ("ann", "ben"):
                 anonymous.add_user(user, password)
             anonymous.add_role("all")
-            anonymous.grant_permission("all", ["read", "write"], prefix="")
+            anonymous.grant_permission("all", ["read", "write"], start="\0")
             for user in ("ann", "ben"):
                 anonymous.grant_role(user, "all")
             anonymous.enable_auth(password)

@@ -105,7 +105,8 @@ def test_deletes_at_a_worker_supersede_only_permitted_pending_writes(kv_cluster:
         wait_for_worker(cluster, starts + 1)
 
         with closing(connection_to_worker(cluster)) as connection:
-            for path, status in {"/app/key": 404, "?prefix=app/range/": 200, "/other": 403, "?prefix=": 403}.items():
+            statuses = {"/app/key": 404, "?prefix=app/range/": 200, "/other": 403, "?start=%00": 403}
+            for path, status in statuses.items():
                 connection.request("DELETE", f"/v1/kv{path}", headers={"Authorization": f"Bearer {token}"})
                 response = connection.getresponse()
                 body = response.read()

@@ -135,7 +135,7 @@ async def test_cross_site_request_is_not_executed(node: HttpFixture, extra_heade
         ("POST", "/v1/auth/enable", b'{"password":"long enough"}'),
         ("POST", "/v1/sessions", b""),
         ("PUT", "/v1/kv/a", b"1"),
-        ("DELETE", "/v1/kv?prefix=", b""),
+        ("DELETE", "/v1/kv?start=%00", b""),
     ):
         refused = await node.request(method, target, *lines, "Content-Type: text/plain", body=sent)
         assert (refused.status, refused.json["code"], refused.json["outcome"]) == (403, "forbidden", "not_applied")

@@ -162,9 +162,46 @@ async def test_a_malformed_chunk_is_never_applied(node: HttpFixture, monkeypatch
     assert node.store.calls == []
 
 
-async def test_compressed_body_is_stored_unchanged(node: HttpFixture) -> None:
-    await node.request("PUT", "/v1/kv/a", "Content-Encoding: gzip", body=b"not gzip at all")
-    assert node.store.records[b"a"].value == b"not gzip at all"
+@pytest.mark.parametrize("route", ["PUT /v1/kv/a", "POST /v1/streams/s", "POST /v1/txn"])
+@pytest.mark.parametrize(
+    ("headers", "body"),
+    [
+        ("Content-Encoding: gzip\r\nContent-Length: 2", "{}"),
+        ("Content-Encoding: identity\r\nContent-Encoding: br\r\nContent-Length: 2", "{}"),
+        ("Transfer-Encoding: gzip, chunked", "2\r\n{}\r\n0\r\n\r\n"),
+    ],
+    ids=["content", "second line", "transfer"],
+)
+async def test_compressed_body_is_refused(node: HttpFixture, route: str, headers: str, body: str) -> None:
+    conn = await node.connect()
+    await conn.send(f"{route} HTTP/1.1\r\nHost: x\r\n{headers}\r\n\r\n{body}".encode())
+    reply = await conn.reply()
+
+    assert (reply.status, node.store.calls) == (400, [])
+    assert "never decoded" in reply.json["detail"]
+
+
+async def test_body_with_the_coding_identity_is_stored(node: HttpFixture) -> None:
+    await node.request("PUT", "/v1/kv/a", "Content-Encoding: Identity", body=b"v")
+    assert node.store.records[b"a"].value == b"v"
+
+
+@pytest.mark.parametrize("target", ["/v1/kv?prefix=a", "/v1/keys?prefix=a", "/v1/kv/a"])
+async def test_delete_is_refused_if_it_has_a_body(node: HttpFixture, target: str) -> None:
+    async def delete_in_chunks(chunks: str) -> int:
+        conn = await node.connect()
+        await conn.send(f"DELETE {target} HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n{chunks}".encode())
+        return (await conn.reply()).status
+
+    await node.request("PUT", "/v1/kv/a", body=b"v")
+
+    refused = await node.request("DELETE", target, body=b"dry_run=true")
+    assert (refused.status, "in the query" in refused.json["detail"]) == (400, True)
+    assert await delete_in_chunks("1\r\nx\r\n0\r\n\r\n") == 400
+    assert b"a" in node.store.records
+
+    assert await delete_in_chunks("0\r\n\r\n") == 200  # some proxies send an empty body like this
+    assert b"a" not in node.store.records
 
 
 async def test_request_deadline_includes_the_time_to_receive_the_body(node: HttpFixture) -> None:

@@ -263,8 +263,10 @@ async def test_responses_are_not_cacheable(node: HttpFixture) -> None:
     [
         ("PUT", "/v1/kv/a", "Content-Range: bytes 0-0/5"),
         ("DELETE", "/v1/kv/a", "If-None-Match: *"),
-        ("DELETE", "/v1/kv?prefix=", 'If-Match: "1"'),
-        ("DELETE", "/v1/kv?prefix=", "If-None-Match: *"),
+        ("DELETE", "/v1/kv?prefix=a", 'If-Match: "1"'),
+        ("DELETE", "/v1/kv?prefix=a", "If-None-Match: *"),
+        ("PUT", "/v1/kv/a", "If-Unmodified-Since: Sat, 01 Jan 2000 00:00:00 GMT"),
+        ("DELETE", "/v1/kv?prefix=a", "If-Unmodified-Since: Sat, 01 Jan 2000 00:00:00 GMT"),
         ("POST", "/v1/txn", "If-Match: *"),
         ("POST", "/v1/batch", 'If-Match: "1"'),
         ("DELETE", "/v1/leases/1", 'If-Match: "1"'),

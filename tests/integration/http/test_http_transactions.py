@@ -55,7 +55,7 @@ async def test_msgpack_transaction_matches_json(node: HttpFixture) -> None:
         b'{"then": [{"op": "put", "key_base64": "!", "value": "v"}]}',
         b'{"then": [{"op": "increment", "key": "a"}]}',
         b'{"then": [{"op": "get", "key": "a", "level": "one"}]}',
-        b'{"then": [{"op": "put", "key": "a", "value": "v"}, {"op": "delete_range", "prefix": ""}]}',
+        b'{"then": [{"op": "put", "key": "a", "value": "v"}, {"op": "delete_range", "prefix": "a"}]}',
         b'{"then": [{"op": "put", "key": "a", "value": "v"}, {"op": "get", "key": "a"}]}',
         b'{"then": [{"op": "range"}]}',
         b'{"then": [{"op": "range", "prefix": "", "limit": -1}]}',

@@ -143,7 +143,7 @@ OPERATIONS = [
         Etcd("DeleteRange", **RANGE),
     ]),
     Operation("delete of all", "delete", "", [
-        Http("DELETE /v1/kv?prefix="), Http("DELETE /v1/keys?prefix="),
+        Http("DELETE /v1/kv?start=%00"), Http("DELETE /v1/keys?start=%00"),
         *redis("DEL a/1 b/1, FLUSHDB, FLUSHALL"),
         Etcd("DeleteRange", key=b"\0", range_end=b"\0"),
     ]),

@@ -154,10 +154,16 @@ def test_error_messages_never_reveal_a_value(text: str) -> None:
         pytest.param({"then": [{"op": "burn", "key": "k"}]}, id="unknown operation"),
         pytest.param({"then": [{"op": "get"}]}, id="no key"),
         pytest.param({"compare": [{"key": "k", "target": "version", "to": "x"}]}, id="text as version"),
+        pytest.param({"then": [{"op": "put", "key": "k", "value": "v", "if_absent": True}]}, id="condition in a step"),
+        pytest.param({"then": [{"op": "delete_range", "start": "a", "range_end": "b"}]}, id="end as in etcd"),
+        pytest.param({"else": [{"op": "txn", "then": [{"op": "get", "key": "k", "x": 1}]}]}, id="unknown and nested"),
+        pytest.param({"compare": [{"key": "k", "result": "!=", "to": 1}]}, id="relation as in etcd"),
+        pytest.param({"compare": [{"key": "k", "target": "exists", "to_base64": "eA=="}]}, id="unused operand"),
+        pytest.param({"then": [{"op": "range", "prefix": "a", "reverse": "false"}]}, id="text as a flag"),
     ],
 )
 def test_json_that_is_not_a_transaction_is_refused(document) -> None:
-    with pytest.raises(ValueError, match="must be|give|is unknown|is compared|is an object"):
+    with pytest.raises(ValueError, match="^the transaction is invalid: "):
         parse_steps(document)
 
 

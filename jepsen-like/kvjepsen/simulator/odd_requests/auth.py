@@ -34,7 +34,7 @@ _LOCAL: Final = re.compile(r'level=one|/watch|"serializable": true|KV\.LEVEL')
 _VERBS: Final = ["read", "write", "delete", "watch", "lease"]
 _SETUP: Final = (
     post("/v1/auth/roles", name="tenant"),
-    post("/v1/auth/roles/{name}/grant", "tenant", verbs=_VERBS, start="", end="p"),
+    post("/v1/auth/roles/{name}/grant", "tenant", verbs=_VERBS, end="p"),
     post("/v1/auth/roles/{name}/grant", "tenant", verbs=_VERBS, start="q"),
     post("/v1/auth/users", name="tenant", password=_PASSWORD),
     post("/v1/auth/enable", password=_PASSWORD),
