@@ -106,7 +106,7 @@ def _read_secret(setting: str, *, may_use_stdin: bool) -> str:
     if may_use_stdin:
         value = sys.stdin.read().removesuffix("\n") or os.environ.get(setting, "")
         if not value:
-            output.warn(f"standard input is empty, so {setting} is empty")
+            raise click.UsageError(f"Standard input is empty. To give {setting} an empty value, write {setting}=")
         return value
     if not os.environ.get(setting):
         raise click.UsageError(f"several secrets are read from the environment, and {setting} is not set there")

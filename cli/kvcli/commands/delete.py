@@ -3,7 +3,7 @@
 import secrets
 import sys
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -15,7 +15,7 @@ from kvcli.help import completing
 from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode, printable
-from kvcli.parsing.prefixes import PrefixOption, key_and_prefix
+from kvcli.parsing.prefixes import ALL_KEYS, PrefixOption, key_and_prefix, range_arguments
 from kvstore.errors import Forbidden, KvError, LocalError, NotFound, PreconditionFailed, RouteNotFound, TooLarge
 from kvstore.util.plurals import plural
 
@@ -25,10 +25,12 @@ if TYPE_CHECKING:
 _KEY_CHARS_MAX = 200  # in messages
 
 
-class _Range(NamedTuple):
-    prefix: bytes | None
-    start: bytes | None
-    end: bytes | None
+class _Selection(NamedTuple):
+    """The keys of a range, and what the user has said about their types."""
+
+    bounds: dict[str, Any]  # as arguments for the client
+    all_types: bool
+    strings_only: bool
 
 
 @command(short_help="Delete a key, or a range of keys.")
@@ -40,13 +42,14 @@ class _Range(NamedTuple):
     cls=PrefixOption,
     metavar="PREFIX",
     shell_complete=completing.keys,
-    help="Delete every key with this prefix; '' means all keys.",
+    help="Delete every key with this prefix.",
 )
 @click.option("--start", metavar="KEY", help="First key of the range.")
 @click.option("--end", metavar="KEY", help="End of the range (exclusive).")
 @click.option("--all-types", is_flag=True, help="Also collections and streams; any number of keys, in parts.")
+@click.option("--strings-only", is_flag=True, help="Leave the collections and streams of the range.")
 @click.option("--dry-run", is_flag=True, help="Count the keys of the range without deleting them.")
-@click.option("--yes", is_flag=True, help="Do not ask before deleting all keys.")
+@click.option("--yes", is_flag=True, help="Accept an empty prefix (all keys) or an empty bound.")
 @global_options
 def delete(
     key: str | None,
@@ -58,15 +61,17 @@ def delete(
     start: str | None,
     end: str | None,
     all_types: bool,
+    strings_only: bool,
     dry_run: bool,
     yes: bool,
 ) -> int:
     """Delete KEY. Exit code 1 if it does not exist (level one does not check).
 
     With --prefix, or --start and --end, delete the strings of a range at one revision and print their number: by
-    default at most 10,000. With --all-types, delete any number of keys of every type, a few hundred at a time; that is
-    not atomic, and can be repeated after an interruption. On a terminal, deleting all keys needs confirmation. A
-    script gets only a warning, so write "${PREFIX:?}", which stops it if the variable is empty.
+    default at most 10,000. A range with other types needs --strings-only or --all-types. The latter deletes any number
+    of keys, a few hundred at a time; that is not atomic, and can be repeated. Exit code 1 if keys are left.
+
+    An empty prefix or bound needs --yes, or confirmation on a terminal.
 
     Levels, receipts and idempotency keys work as in 'kv put'.
     """
@@ -74,8 +79,10 @@ def delete(
     is_range = prefix is not None or start is not None or end is not None
     if (key is not None) == is_range:  # both or neither
         raise click.UsageError("Give either a KEY or a range (--prefix, or --start and --end).")
-    if dry_run and not is_range:
-        raise click.UsageError("--dry-run requires a range.")
+    if (dry_run or strings_only) and not is_range:
+        raise click.UsageError(f"{'--dry-run' if dry_run else '--strings-only'} requires a range.")
+    if all_types and strings_only:
+        raise click.UsageError("--all-types and --strings-only cannot be combined.")
     if prefix is not None and (start is not None or end is not None):
         raise click.UsageError("--prefix cannot be combined with --start or --end.")
     if level == "one" and (is_range or if_revision is not None):
@@ -94,24 +101,18 @@ def delete(
             return run_with_client(lambda client: _delete_key_of_any_type(client, target, level, missing_ok))
         return _delete_string(target, level, if_revision, idempotency_key, missing_ok)
 
-    deletes_everything = not (prefix or start or end) and not dry_run
-    if deletes_everything and not yes:
-        if not sys.stdin.isatty():
-            # Released scripts rely on this, so it is not refused.
-            output.warn("the range is all keys. If that is meant, pass --yes; if not, look for an empty variable.")
-        elif not _confirmed(all_types):
-            output.message("nothing was deleted.")
-            return Exit.REFUSED
+    selection = _Selection(range_arguments(prefix, start, end), all_types, strings_only)
+    if dry_run:
+        count, revision = run_with_client(lambda client: _count(client, selection, level))
+        _show(count, revision, dry_run=True)
+        return Exit.OK
 
-    if deletes_everything:
-        prefix, start, end = None, "\0", None
-
-    bounds = _Range(*(None if bound is None else key_bytes(bound) for bound in (prefix, start, end)))
+    if "" in (prefix, start, end) and not yes and not _confirmed(selection, level):
+        output.message("nothing was deleted.")
+        return Exit.REFUSED
     if all_types:
-        run_with_client(lambda client: _delete_in_batches(client, bounds, level, dry_run))
-    else:
-        run_with_client(lambda client: _delete_strings(client, bounds, level, dry_run, idempotency_key))
-    return Exit.OK
+        return run_with_client(lambda client: _delete_in_batches(client, selection, level))
+    return run_with_client(lambda client: _delete_strings(client, selection, level, idempotency_key))
 
 
 def _delete_string(
@@ -123,6 +124,8 @@ def _delete_string(
 
     async def remove(client: "AsyncClient", name: str | None) -> "WriteResult | None":
         try:
+            if if_revision == 0:
+                raise await _nothing_to_delete(client, key, level)
             return await client.delete(key, level=level, idempotency_key=name, **revision_condition(if_revision))
         except (NotFound, PreconditionFailed) as error:
             if isinstance(error, PreconditionFailed) and error.revision != 0:
@@ -147,6 +150,13 @@ def _delete_string(
     return Exit.OK
 
 
+async def _nothing_to_delete(client: "AsyncClient", key: bytes, level: "LevelName") -> KvError:
+    """The error of a delete on condition that the key does not exist. It changes nothing, so a read decides it."""
+    if await client.get(key, level=level) is None:
+        return NotFound(f"key '{printable(key, _KEY_CHARS_MAX)}' does not exist")
+    return PreconditionFailed(f"key '{printable(key, _KEY_CHARS_MAX)}' exists")
+
+
 async def _delete_key_of_any_type(client: "AsyncClient", key: bytes, level: "LevelName", missing_ok: bool) -> int:
     deleted, _ = await client.delete_keys(key=key, level=level)
     if deleted or missing_ok:
@@ -156,64 +166,80 @@ async def _delete_key_of_any_type(client: "AsyncClient", key: bytes, level: "Lev
     return Exit.ABSENT
 
 
-def _confirmed(all_types: bool) -> bool:
-    """Ask for confirmation to delete all keys."""
-    if all_types:
-        count = sum(run_with_client(lambda client: client.count_keys(b"")))
-    else:
-        count = run_with_client(lambda client: client.delete_range(prefix=b"", dry_run=True)).deleted
+def _confirmed(selection: _Selection, level: "LevelName") -> bool:
+    """Ask whether an empty prefix or bound is meant. Raises click.UsageError without a terminal."""
+    is_everything = selection.bounds == ALL_KEYS
+    if not sys.stdin.isatty():
+        effect = "would delete all keys" if is_everything else "leaves the range open on that side"
+        raise click.UsageError(f"An empty prefix or bound {effect}. If that is meant, add --yes.")
+
+    count, _ = run_with_client(lambda client: _count(client, selection, level))
     if not count:
         return True
 
+    if is_everything:
+        question = "delete the only key?" if count == 1 else f"delete all {count:,} keys?"
+    else:
+        question = f"a bound is empty, so the range is open on that side. Delete {plural(count, 'key')}?"
     try:
-        return click.confirm(f"kv: delete {_all(count)}?", err=True)
+        return click.confirm(f"kv: {question}", err=True)
     except click.Abort:
         output.write_stderr("")  # ends the prompt's line
         return False
 
 
-def _all(keys: int) -> str:
-    return "the only key" if keys == 1 else f"all {keys:,} keys"
+async def _count(client: "AsyncClient", selection: _Selection, level: "LevelName") -> tuple[int, int | None]:
+    """The number of keys that would be deleted, and for strings the revision at which they were counted."""
+    if selection.all_types:
+        return sum(await client.count_keys(**selection.bounds)), None
+
+    await _refuse_other_types(client, selection)
+    counted = await client.delete_range(**selection.bounds, dry_run=True, level=level)
+    return counted.deleted, counted.revision
 
 
-async def _delete_strings(
-    client: "AsyncClient", bounds: _Range, level: "LevelName", dry_run: bool, name: str | None
-) -> None:
+async def _refuse_other_types(client: "AsyncClient", selection: _Selection) -> None:
+    """Raises click.UsageError if a delete of strings would leave keys behind without the user's consent."""
     from kvcli.display.typed_keys import other_types
 
-    prefix, start, end = bounds
-    write_name = name or secrets.token_hex(16)
+    if selection.strings_only:
+        return
+    try:
+        counts = await client.count_keys(**selection.bounds)
+    except (Forbidden, RouteNotFound):  # the user may delete but not read, or the node is too old to count
+        return
+
+    if others := other_types(counts):
+        raise click.UsageError(
+            f"The range holds {others}. Add --all-types to delete keys of every type, or --strings-only to leave them."
+        )
+
+
+async def _delete_strings(client: "AsyncClient", selection: _Selection, level: "LevelName", name: str | None) -> int:
+    await _refuse_other_types(client, selection)
     try:
         result = await client.delete_range(
-            prefix=prefix, start=start, end=end, dry_run=dry_run, level=level, idempotency_key=write_name
+            **selection.bounds, level=level, idempotency_key=name or secrets.token_hex(16)
         )
     except TooLarge as error:
-        error.add_note("To delete any number of keys in parts, including collections and streams, add --all-types.")
+        error.add_note("To delete any number of keys in parts, including collections and streams, use --all-types.")
         raise
-    _show(result.deleted, result.revision, dry_run=dry_run)
 
-    with suppress(KvError, LocalError):  # the keys are deleted, whatever happens here
-        if left := other_types(await client.count_keys(prefix, start=start, end=end)):
-            output.message(f"not removed: {left} in this range. --all-types deletes keys of every type.")
+    _show(result.deleted, result.revision)
+    return Exit.OK
 
 
-async def _delete_in_batches(client: "AsyncClient", bounds: _Range, level: "LevelName", dry_run: bool) -> None:
+async def _delete_in_batches(client: "AsyncClient", selection: _Selection, level: "LevelName") -> int:
     """Delete at most as many keys as existed at the start, so that it finishes even while a client keeps writing."""
     from kvcli.display.progress import Progress
 
-    prefix, start, end = bounds
-    if dry_run:
-        counts_by_type = await client.count_keys(prefix, start=start, end=end)
-        _show(sum(counts_by_type), dry_run=True)
-        return
-
-    deleted, left = await client.delete_keys(prefix, start=start, end=end, level=level)
+    deleted, left = await client.delete_keys(**selection.bounds, level=level)
     total = deleted + left
     with Progress("deleted", total) as progress:
         progress.advance(units=deleted)
         try:
             while left and progress.keys < total:
-                deleted, left = await client.delete_keys(prefix, start=start, end=end, level=level)
+                deleted, left = await client.delete_keys(**selection.bounds, level=level)
                 progress.advance(units=deleted)
         except BaseException:
             progress.message(f"stopped after {progress.keys:,} of {plural(total, 'key')}; the command may be repeated")
@@ -222,6 +248,8 @@ async def _delete_in_batches(client: "AsyncClient", bounds: _Range, level: "Leve
     _show(progress.keys)
     if left:
         output.message(f"{plural(left, 'key is', 'keys are')} left, because a client is still writing to this range.")
+        return Exit.ABSENT
+    return Exit.OK
 
 
 def _show(deleted: int, revision: int | None = None, *, dry_run: bool = False) -> None:

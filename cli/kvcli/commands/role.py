@@ -12,7 +12,7 @@ from kvcli.help.pages import group
 from kvcli.help.usage_errors import did_you_mean
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode
-from kvcli.parsing.prefixes import PrefixOption, key_and_prefix
+from kvcli.parsing.prefixes import PrefixOption, key_and_prefix, range_arguments
 from kvstore.model.auth import VERBS
 from kvstore.model.primitives import prefix_end
 
@@ -87,10 +87,16 @@ def _verbs(context: click.Context, parameter: click.Parameter, text: str) -> lis
 
 @role.command("grant", short_help="Give a role a permission.")
 @_range_options
+@click.option("--yes", is_flag=True, help="Accept an empty prefix (all keys) or an empty bound.")
 @global_options
-def grant(name: str, verbs: list[str], **keys: str | None) -> None:
+def grant(name: str, verbs: list[str], yes: bool, **keys: str | None) -> None:
     """Grant the role NAME the comma-separated VERBs on a key, prefix or range."""
     key_range = _key_range(keys)
+    if "" in (keys["prefix"], keys["start"], keys["end"]):
+        if not yes:
+            raise click.UsageError("An empty prefix or bound puts no limit on the keys. If that is meant, add --yes.")
+        key_range = range_arguments(keys["prefix"], keys["start"], keys["end"])
+
     revision = run_with_client(lambda client: client.grant_permission(name, verbs, **key_range))
     report_change(revision, f"{', '.join(verbs)} granted to role {name!r}")
 

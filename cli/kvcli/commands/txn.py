@@ -59,6 +59,8 @@ def txn(level: "LevelName", idempotency_key: str | None) -> int:
     data = sys.stdin.buffer.read(limits.TXN_BODY_BYTES_MAX + 1)
     if len(data) > limits.TXN_BODY_BYTES_MAX:
         raise click.UsageError(f"The transaction is larger than {limits.TXN_BODY_BYTES_MAX:,} bytes.")
+    if not data.strip():
+        raise click.UsageError("Standard input is empty.")
 
     try:
         text = without_mark(data).decode("utf-8", "surrogateescape")

@@ -15,24 +15,10 @@ from kvcli.help.pages import group
 from kvcli.help.sizes import duration
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode
+from kvcli.parsing.prefixes import ALL_KEYS
 from kvcli.parsing.seconds import Seconds
 from kvstore import limits
-from kvstore.model import features
-from kvstore.model.auth import (
-    CONSUME,
-    DELETE,
-    LEASE,
-    NARROW_VERBS,
-    PART_OF,
-    PUBLISH,
-    READ,
-    ROOT,
-    SUBSCRIBE,
-    WATCH,
-    WRITE,
-    is_name,
-    verb_names,
-)
+from kvstore.model.auth import CONSUME, DELETE, LEASE, PUBLISH, READ, ROOT, SUBSCRIBE, WATCH, WRITE, is_name, verb_names
 from kvstore.model.primitives import database_prefix
 
 if TYPE_CHECKING:
@@ -103,8 +89,9 @@ def add(name: str, no_password: bool, new_password_file: str | None) -> None:
     type=click.Path(path_type=Path, file_okay=False),
     help="Folder for the profile and the password. [default: NAME-credentials]",
 )
+@click.option("--yes", is_flag=True, help="Accept an empty prefix, which matches everything.")
 @global_options
-def admit(name: str, out: Path | None, redis_db: tuple[int, ...], **prefixes: tuple[str, ...]) -> None:
+def admit(name: str, out: Path | None, redis_db: tuple[int, ...], yes: bool, **prefixes: tuple[str, ...]) -> None:
     """Create the user NAME with a random password and the role app-NAME, and write a folder with all that the
     application needs to connect: client.toml for KV_CONFIG, the password, and the CA's certificate.
 
@@ -119,6 +106,9 @@ def admit(name: str, out: Path | None, redis_db: tuple[int, ...], **prefixes: tu
     grants = grants_of(redis_db, **prefixes)
     if not grants:
         raise click.UsageError("Give at least one of --keys, --read, --locks, --redis-db and --channels.")
+    for option, values in prefixes.items():
+        if "" in values and not yes:
+            raise click.UsageError(f"--{option} is empty, so it matches everything. If that is meant, add --yes.")
 
     async def set_up(client: "AsyncClient") -> tuple[list[dict[str, Any]], bool]:
         """Create what is missing. Returns the role's permissions, and whether authentication is enabled."""
@@ -128,8 +118,8 @@ def admit(name: str, out: Path | None, redis_db: tuple[int, ...], **prefixes: tu
         if all(existing["name"] != role for existing in await client.roles()):
             await client.add_role(role)
         for verbs, prefix in grants:
-            supported_verbs = await _supported(client, verbs, prefix)
-            await client.grant_permission(role, verb_names(supported_verbs), prefix=prefix)
+            keys: dict[str, Any] = {"prefix": prefix} if prefix else ALL_KEYS
+            await client.grant_permission(role, verb_names(verbs), **keys)
 
         if is_new_user:
             await client.add_user(name, application_profile.new_password(folder))
@@ -142,9 +132,6 @@ def admit(name: str, out: Path | None, redis_db: tuple[int, ...], **prefixes: tu
     permissions, is_enforced = run_with_client(set_up)
     for verbs, keys in map(describe_permission, permissions):
         output.message(f"{role!r} allows {verbs} on {keys}")
-    for option, values in prefixes.items():
-        if "" in values:
-            output.warn(f"--{option} '' is an empty prefix, which matches everything. To undo it: kv role revoke")
     if not is_enforced:
         output.warn("authentication is off, so every client may do everything. To turn it on: kv auth enable")
 
@@ -166,30 +153,6 @@ def grants_of(redis_db: tuple[int, ...] = (), **prefixes: tuple[str, ...]) -> li
     """The (verbs, prefix) pairs for the options of `kv user admit`."""
     grants = [(_VERBS_OF_OPTION[option], key_bytes(prefix)) for option, values in prefixes.items() for prefix in values]
     return grants + [(_DATA, database_prefix(number)) for number in redis_db]
-
-
-async def _supported(client: "AsyncClient", verbs: int, prefix: bytes) -> int:
-    """The verbs to grant, as bits.
-
-    A narrow verb allows a part of what a wider one does (PART_OF). If the cluster's feature level has no narrow verbs
-    yet, this warns and returns the wider ones.
-    """
-    if not verbs & NARROW_VERBS:
-        return verbs
-    feature_level = (await client.settings())["feature_level"]
-    if feature_level >= features.NARROW_VERBS:
-        return verbs
-
-    wider = verbs & ~NARROW_VERBS
-    for narrow_verb, wide_verb in PART_OF.items():
-        if verbs & narrow_verb:
-            wider |= wide_verb
-    output.warn(
-        f"granting {','.join(verb_names(wider))} on the keys, consumer groups and channels that start with "
-        f"'{output.printable(prefix)}', because {','.join(verb_names(verbs))} needs feature level "
-        f"{features.NARROW_VERBS}. Narrow the role after the upgrade (kv role)"
-    )
-    return wider
 
 
 @user.command("delete", short_help="Remove a user.")

@@ -24,9 +24,9 @@ def write_options(command: F) -> F:
         ),
         click.option(
             "--if-revision",
-            type=click.IntRange(min=1),
+            type=click.IntRange(min=0),
             metavar="N",
-            help="Only if the key was last changed at revision N.",
+            help="Only if the key was last changed at revision N; 0: only if it does not exist.",
         ),
         level_option,
     ):
@@ -35,7 +35,7 @@ def write_options(command: F) -> F:
 
 
 def revision_condition(if_revision: int | None) -> dict[str, Any]:
-    """The client's argument for `--if-revision`. None would warn in a shell that has written at level one."""
+    """The client's argument for `--if-revision`. It refuses None."""
     return {} if if_revision is None else {"if_revision": if_revision}
 
 

@@ -264,7 +264,7 @@ EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
         "role show": (("kv role show readers", ""),),
         "role grant": (
             ("kv role grant readers read,watch --prefix config/", ""),
-            ("kv role grant admins admin --prefix ''", "on everything"),
+            ("kv role grant admins admin --prefix '' --yes", "on everything"),
         ),
         "role revoke": (("kv role revoke readers watch --prefix config/", ""),),
         "token": (("export KV_TOKEN=$(kv --user alice token)", ""),),

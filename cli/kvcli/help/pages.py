@@ -14,9 +14,15 @@ from kvcli import output
 from kvcli.catalog import CHANGES
 from kvcli.exit_codes import advising_on_unknown_outcome
 from kvcli.help.examples import EXAMPLES, Example
-from kvcli.help.usage_errors import did_you_mean, extra_arguments_message, takes_value, unknown_command_message
+from kvcli.help.usage_errors import (
+    did_you_mean,
+    extra_arguments_message,
+    takes_value,
+    unknown_command_message,
+    unknown_option_message,
+)
 from kvcli.options import Common, output_mode
-from kvcli.parsing import negative_numbers, prefixes
+from kvcli.parsing import empty_values, negative_numbers, prefixes
 
 COLUMNS: Final = 80
 LINES_MAX: Final = 50
@@ -65,12 +71,17 @@ class Command(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if takes_value(ctx) and not ctx.resilient_parsing:
             args = negative_numbers.as_arguments(args, self.get_params(ctx))
+        words = prefixes.normalized(args, self.get_params(ctx))
 
         # Extra arguments are refused below, because click would echo them, and they may be parts of a secret value.
         allows_extra = ctx.allow_extra_args
         ctx.allow_extra_args = True
         try:
-            extra = super().parse_args(ctx, prefixes.normalized(args, self.get_params(ctx)))
+            if not ctx.resilient_parsing:
+                empty_values.refuse(ctx, _path_without_program(ctx), words)
+            extra = super().parse_args(ctx, list(words))
+        except click.NoSuchOption as error:
+            raise click.UsageError(unknown_option_message(error.option_name, ctx, args), ctx) from None
         except click.UsageError as error:
             error.ctx = error.ctx or ctx
             raise

@@ -9,6 +9,7 @@ from typing import Any, Final
 import click
 
 from kvcli import output
+from kvcli.parsing.negative_numbers import options_and_arguments
 from kvstore.errors import LocalError
 from kvstore.util.install_hints import install_command
 
@@ -211,12 +212,9 @@ _COMMANDS_READING_STDIN: Final = ("txn", "shell")
 def reworded(error: click.UsageError, arguments: Sequence[str] = ()) -> click.UsageError:
     """Reword one of click's errors, and hide the `arguments` that are too long to be names."""
     ctx = error.ctx
-    if isinstance(error, click.NoSuchOption) and ctx is not None:
-        return click.UsageError(_unknown_option_message(error.option_name, ctx), ctx)
-
     if isinstance(error, click.BadParameter):
         if ctx is not None and _was_taken_for_output_mode(error, arguments):
-            return click.UsageError(_unknown_option_message("-o", ctx, suggest=False), ctx)
+            return click.UsageError(unknown_option_message("-o", ctx, words=(), suggest=False), ctx)
         message = _number_message(error) + _alternative_hint(error, arguments)
         is_path = error.param is not None and isinstance(error.param.type, click.Path)
         chars_max = _PATH_CHARS_MAX if is_path else _ECHOED_CHARS_MAX
@@ -260,8 +258,8 @@ def extra_arguments_message(ctx: click.Context, words: Sequence[str]) -> str:
     return message
 
 
-def _unknown_option_message(name: str, ctx: click.Context, *, suggest: bool = True) -> str:
-    """The message for an unknown option, with a suggestion or a hint on `--`.
+def unknown_option_message(name: str, ctx: click.Context, words: Sequence[str], *, suggest: bool = True) -> str:
+    """The message for an unknown option among the `words` of a command, with a suggestion or a hint on `--`.
 
     `suggest` is false if `name` is only the start of a word that may be a value, as -o is of -oh-my-secret.
     """
@@ -287,12 +285,25 @@ def _unknown_option_message(name: str, ctx: click.Context, *, suggest: bool = Tr
         if suggestion:
             return message
         return f"{message} Put the command to run after --: {path} {_arguments(ctx)[0]} -- {trailing}"
+    if not _may_be_argument(name, ctx, words):
+        return message
     if takes_value(ctx) and not known_elsewhere:
         piped = f"; or read it from standard input: {path} KEY - < FILE" if _accepts_stdin(ctx) else ""
         return f"{message} A value that begins with a dash needs -- before it: {path} -- {arguments}{piped}"
-    if arguments and not suggestion:
+    if not suggestion:
         return f"{message} An argument that begins with a dash needs -- before it: {path} -- {arguments}"
     return message
+
+
+def _may_be_argument(name: str, ctx: click.Context, words: Sequence[str]) -> bool:
+    """Whether `words` lack an argument that the unknown option `name` could be."""
+    parameters = ctx.command.get_params(ctx)
+    expected = [param for param in parameters if isinstance(param, click.Argument)]
+    if name.startswith("--") and _OPTION.fullmatch(name):  # too much like an option to be an optional argument
+        expected = [param for param in expected if param.required]
+
+    _, given = options_and_arguments(words, parameters)
+    return len(given) < len(expected)
 
 
 def _trailing(ctx: click.Context) -> str:

@@ -11,6 +11,14 @@ _NEGATIVE: Final = re.compile(r"-\.?[0-9]")
 
 def as_arguments(words: list[str], parameters: Sequence[click.Parameter]) -> list[str]:
     """`words`, with all arguments moved behind `--` if one begins like a negative number. No option does."""
+    options, arguments = options_and_arguments(words, parameters)
+    if not arguments:
+        return options
+    return [*options, "--", *arguments] if any(map(_NEGATIVE.match, arguments)) else words
+
+
+def options_and_arguments(words: Sequence[str], parameters: Sequence[click.Parameter]) -> tuple[list[str], list[str]]:
+    """The options among `words` with their values, and the other words."""
     with_value = {
         name for param in parameters if isinstance(param, click.Option) and not param.is_flag for name in param.opts
     }
@@ -24,11 +32,10 @@ def as_arguments(words: list[str], parameters: Sequence[click.Parameter]) -> lis
         elif word in with_value:
             value = next(remaining, None)
             if value is None:
-                return [word]  # so that click reports the missing value
+                return [word], []  # so that click reports the missing value
             options += [word, value]
         elif word.startswith("-") and word != "-" and not _NEGATIVE.match(word):
             options.append(word)
         else:
             arguments.append(word)
-
-    return [*options, "--", *arguments] if any(map(_NEGATIVE.match, arguments)) else words
+    return options, arguments

@@ -4,14 +4,18 @@ A command declares `--prefix` as a switch for its argument, or as a `PrefixOptio
 click would refuse. Its own optional values do not serve, because they cannot begin with a dash.
 """
 
+import os
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 import click
 
 _NAME: Final = "--prefix"
 # The value of a `PrefixOption` that was written as a switch. No command line can contain it.
 _SWITCH: Final = "\0"
+
+ALL_KEYS: Final = {"start": b"\0"}
+"""As arguments for the client. No key is empty, so none is lower."""
 
 prefix_switch = click.option(_NAME, "as_prefix", is_flag=True, expose_value=False, help="Optional, as in 'kv get'.")
 """For a command whose argument is always a prefix."""
@@ -51,3 +55,9 @@ def key_and_prefix(argument: str | None, option: str | None) -> tuple[str | None
     if argument is None:  # an empty shell variable must not select all keys
         raise click.UsageError("--prefix needs a prefix. For all keys, write --prefix ''.")
     return None, argument
+
+
+def range_arguments(prefix: str | None, start: str | None, end: str | None) -> dict[str, Any]:
+    """The client's arguments for a range to delete or grant. Nodes refuse an empty bound there, so it is left out."""
+    bounds = {"prefix": prefix, "start": start, "end": end}
+    return {name: os.fsencode(bound) for name, bound in bounds.items() if bound} or dict(ALL_KEYS)

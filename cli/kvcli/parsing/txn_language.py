@@ -197,6 +197,8 @@ def _step(line: str) -> Step:
             return txn.Put(key, value, lease)
         case "get", [key] if not lease:
             return txn.Range(prefix=key) if is_prefix else txn.Get(key)
+        case ("del" | "delete", [b""]) if is_prefix:
+            raise ValueError("an empty prefix would delete all keys. If that is meant: kv delete --prefix '' --yes")
         case ("del" | "delete", [key]) if not lease:
             return txn.DeleteRange(prefix=key) if is_prefix else txn.Delete(key)
     raise ValueError("a request is: put KEY VALUE [--lease=ID], get KEY [--prefix], or del KEY [--prefix]")

@@ -12,8 +12,8 @@ from kvcli.shell.session import ExitShell, Session, here_document
 from kvstore.util.text_files import NotText, without_mark
 
 
-class TooLong(Exception):
-    """A line exceeds the length limit."""
+class BrokenScript(Exception):
+    """A line exceeds the length limit, or the script ends within a here-document."""
 
 
 def run_script(session: Session, source: IO[bytes]) -> int:
@@ -31,8 +31,8 @@ def run_script(session: Session, source: IO[bytes]) -> int:
                     break
         except ExitShell:
             pass
-        except (TooLong, NotText) as error:
-            output.message(str(error) if isinstance(error, TooLong) else f"the script {error}")
+        except (BrokenScript, NotText) as error:
+            output.message(str(error) if isinstance(error, BrokenScript) else f"the script {error}")
             session.note(Exit.INVALID)
         except KeyboardInterrupt:
             return Exit.INTERRUPTED
@@ -52,7 +52,9 @@ def _with_input(line: str, lines: Iterator[tuple[int, str]]) -> tuple[str, IO[by
             break
         body.append(text)
     else:
-        output.message(f"<<{terminator} is not terminated: add a line with only {terminator}")
+        raise BrokenScript(
+            f"<<{terminator} is not terminated, so its command was not run: add a line with only {terminator}"
+        )
     return command, io.BytesIO("".join(f"{text}\n" for text in body).encode("utf-8", "surrogateescape"))
 
 
@@ -63,5 +65,5 @@ def _lines(source: IO[bytes]) -> Iterator[tuple[int, str]]:
         if number == 1:
             data = without_mark(data)
         if len(data) > limits.SHELL_LINE_BYTES_MAX:
-            raise TooLong(f"line {number} has more than {limits.SHELL_LINE_BYTES_MAX:,} bytes")
+            raise BrokenScript(f"line {number} has more than {limits.SHELL_LINE_BYTES_MAX:,} bytes")
         yield number, data.decode("utf-8", "surrogateescape").rstrip("\r\n")

@@ -8,7 +8,8 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import IO, TYPE_CHECKING, Any, Final
+from functools import partial
+from typing import IO, TYPE_CHECKING, Any, Final, NoReturn
 
 import click
 
@@ -99,7 +100,7 @@ class Session:
         return arguments
 
     def defaults(self, words: list[str]) -> dict[str, Any]:
-        """The session's level as a default, if the command in `words` supports it."""
+        """The session's level as the default of the command in `words`, which never runs at a weaker one unasked."""
         if self.level is None:
             return {}
         path, command = _find_command(words)
@@ -110,14 +111,18 @@ class Session:
             return {}
 
         levels = level_option.type.choices if isinstance(level_option.type, Choice) else ()
+        name = " ".join(path)
+        default: str | Callable[[], NoReturn] = self.level
         if self.level not in levels:
-            output.message(f"{' '.join(path)} does not support level {self.level}; using its default.")
-            return {}
+            if self.level == "one":  # every other level is stronger
+                output.message(f"{name} does not support level one; using its default.")
+                return {}
+            default = partial(_refuse_level, name, self.level)  # click calls it unless --level is given
 
         # click's `default_map` is nested like the commands: {"bench": {"put": {"level": "one"}}}.
-        nested: dict[str, Any] = {"level": self.level}
-        for name in reversed(path):
-            nested = {name: nested}
+        nested: dict[str, Any] = {"level": default}
+        for word in reversed(path):
+            nested = {word: nested}
         return nested
 
     # -- dot commands
@@ -189,18 +194,24 @@ DOTS: Final[dict[str, tuple[str, str]]] = {
 
 
 def _find_command(words: list[str]) -> tuple[list[str], click.Command | None]:
-    """The leading `words` that name a command, such as ["bench", "put"], and that command; None if it is unknown."""
+    """The `words` that name a command, such as ["bench", "put"], and that command; None if it is unknown."""
     from kvcli import main
 
-    context = click.Context(main.cli, info_name="kv")
+    context = click.Context(main.cli, info_name="kv", resilient_parsing=True)
     path = []
     command: click.Command | None = main.cli
-    for word in words:
-        if not isinstance(command, click.Group):
+    while isinstance(command, click.Group):
+        _, words, _ = command.make_parser(context).parse_args(list(words))  # skips the options before the name
+        if not words:
             break
-        path.append(word)
-        command = command.get_command(context, word)
+        name, *words = words
+        path.append(name)
+        command = command.get_command(context, name)
     return path, command
+
+
+def _refuse_level(command: str, level: str) -> NoReturn:
+    raise click.UsageError(f"{command} does not support the shell's level, {level}. Give it another with --level.")
 
 
 def without_comment(line: str) -> str:

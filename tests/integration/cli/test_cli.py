@@ -472,7 +472,8 @@ async def test_deleting_all_keys_asks_for_confirmation_when_interactive(
     assert not store.records
 
     await kv("put", "a", "v")
-    assert (await kv("delete", *everything)).out == b"1 key removed, revision 8\n"
+    code, stderr = await run_with_input("n\n", "--start", "a", "--end", "")
+    assert (code, "open on that side. Delete 1 key?" in stderr, len(store.records)) == (Exit.REFUSED, True, 1)
 
 
 # A count ends the run, since a slow machine might complete no request in a short time.

@@ -291,7 +291,7 @@ async def test_key_chunk_with_an_unknown_outcome_is_not_imported_twice(
     assert (len(calls), len(store.machine.collections.get(b"long"))) == (6, 2_500)
 
 
-async def test_delete_reports_skipped_types_and_all_types_flag_deletes_them(
+async def test_delete_reports_other_types_and_all_types_flag_deletes_them(
     kv, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "DELETE_PART_KEYS_MAX", 2)
@@ -299,22 +299,15 @@ async def test_delete_reports_skipped_types_and_all_types_flag_deletes_them(
     assert await kv("delete queue --all-types") == ("1 key removed\n", "")
     await kv("delete queue --all-types", code=Exit.ABSENT)
 
-    out, err = await kv("delete --start s")
-    assert (out.startswith("1 key removed"), "not removed: 2 collections in this range" in err) == (True, True)
+    assert "holds 2 collections" in (await kv("delete --start s", code=Exit.USAGE)).err
+    assert (await kv("delete --start s --strings-only")).out.startswith("1 key removed")
 
     fill(store, KeyPart(b"second", "string", [b"2"]))
     store.machine._contents.settings[CHANGES_MAX] = 1
-    assert "add --all-types" in (await kv("delete --prefix '' --yes", code=Exit.INVALID)).err
+    assert "use --all-types" in (await kv("delete --prefix '' --strings-only --yes", code=Exit.INVALID)).err
     assert (await kv("delete --prefix '' --all-types --dry-run")).out == "6 keys would be removed\n"
     assert await kv("delete --prefix '' --all-types --yes") == ("6 keys removed\n", "")
     assert contents(store.machine) == {}
-
-
-@pytest.mark.parametrize("everything", ["'' --prefix", "--prefix ''", "--start ''"])
-async def test_script_that_deletes_all_keys_without_yes_is_served_with_a_warning(kv, everything: str) -> None:
-    out, err = await kv(f"delete {everything} --all-types")
-    assert out == f"{len(KEYS)} keys removed\n"
-    assert err.startswith("kv: warning: the range is all keys. If that is meant, pass --yes")
 
 
 async def test_du_shows_databases_prefixes_and_the_largest_keys(kv, store: MemoryStore) -> None:

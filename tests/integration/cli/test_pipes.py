@@ -1,8 +1,6 @@
 """Commands that read a pipe, and the command that `kv watch` feeds through one."""
 
-import re
 import signal
-from pathlib import Path
 
 import pytest
 
@@ -27,15 +25,11 @@ def test_import_restores_one_key_and_warns_if_the_read_failed(kv):
     assert kv("get", "color") == "red"
 
 
-def test_manual_pipes_no_read_into_a_command_that_would_store_empty_input():
-    pages = list((Path(__file__).parents[3] / "docs").rglob("*.md"))
-    assert pages
-    assert [page.name for page in pages if re.search(r"kv .*\| kv (put|config set) ", page.read_text())] == []
-
-
 def test_put_describes_empty_and_oversized_input(kv):
-    kv("put", "a", "-")
-    assert b"standard input is empty" in kv.output[-1]
+    kv("put", "a", "kept")
+    kv("put", "a", "-", code=2)
+    assert b"Standard input is empty" in kv.output[-1]
+    assert kv("get", "a") == "kept"
 
     kv("put", "a", "-", stdin="x" * 2_000_000, code=7)
     assert b"more than the 1,048,576 bytes" in kv.output[-1]

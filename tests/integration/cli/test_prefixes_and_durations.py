@@ -37,8 +37,8 @@ def test_every_spelling_selects_the_same_keys(kv, kv_store, spelling):
         assert "b/" not in shown
 
     kv("role", "revoke", "app", "read", *prefix)
-    assert kv.json("delete", *prefix, "--dry-run")["dry_run"]
-    kv("delete", *prefix)
+    assert kv.json("delete", *prefix, "--strings-only", "--dry-run")["dry_run"]
+    kv("delete", *prefix, "--strings-only")
     assert [key for key, _ in client.scan()] == [b"b/1"]
 
 

@@ -2,16 +2,19 @@
 
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import call
 
 import click
 import pytest
 
 from kvcli.connection import application_profile
+from kvcli.exit_codes import Exit
 from kvstore.client import Client
 from kvstore.errors import Forbidden
 from kvstore.model import features
 from kvstore.testing import InProcessStore
 from tests.support.cli.kv_command import Kv
+from tests.support.table_store import TableStore
 
 PASSWORD = Path("shop-credentials/password")
 
@@ -65,22 +68,24 @@ def test_invalid_request_changes_nothing(kv: Kv, arguments: tuple[str, ...]) -> 
     assert (kv.json("auth", "status"), PASSWORD.read_text()) == before
 
 
-def test_narrow_verbs_are_widened_with_a_warning_below_their_feature_level(kv: Kv, monkeypatch) -> None:
-    def verbs_of(user):
-        kv("user", "admit", user, "--channels", "a/", "--read", "b/")
-        return [each["verbs"] for each in kv.json("role", "show", f"app-{user}")["permissions"]]
-
-    assert verbs_of("new") == [["publish", "subscribe"], ["read", "consume"]]
-    assert b"warning: granting" not in b"".join(kv.output)
-
-    monkeypatch.setattr(features, "NARROW_VERBS", features.LEVEL + 1)
-    assert verbs_of("old") == [["write", "watch"], ["read", "watch"]]
-    assert b"warning: granting write,watch on the keys" in b"".join(kv.output)
+def test_narrow_verbs_are_granted(kv: Kv) -> None:
+    kv("user", "admit", "shop", "--channels", "a/", "--read", "b/")
+    verbs = [each["verbs"] for each in kv.json("role", "show", "app-shop")["permissions"]]
+    assert verbs == [["publish", "subscribe"], ["read", "consume"]]
 
 
-def test_admit_shows_its_grants_an_empty_prefix_and_that_auth_is_off(kv: Kv, monkeypatch: pytest.MonkeyPatch) -> None:
-    kv("user", "admit", "shop", "--keys", "")
-    for text in (b"read,write,delete,watch,lease on all keys", b"matches everything", b"authentication is off"):
+def test_narrow_verbs_are_refused_below_their_feature_level(tmp_path) -> None:
+    with TableStore(feature_level=features.NARROW_VERBS - 1) as store:
+        refused = store.run(f"kv user admit shop --channels a/ --out '{tmp_path}'")
+
+        assert refused.exit_code == Exit.REFUSED
+        assert "feature level" in refused.messages
+        assert store.run(call.role("app-shop"))["permissions"] == []
+
+
+def test_admit_shows_its_grants_and_that_auth_is_off(kv: Kv, monkeypatch: pytest.MonkeyPatch) -> None:
+    kv("user", "admit", "shop", "--keys", "", "--yes")
+    for text in (b"read,write,delete,watch,lease on all keys", b"authentication is off"):
         assert text in kv.output[-1]
 
     for name in ("KV_NEW_PASSWORD", "KV_PASSWORD"):

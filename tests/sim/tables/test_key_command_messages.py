@@ -12,7 +12,7 @@ from tests.support.table_store import PASSWORD, TableStore
 
 @pytest.mark.parametrize(
     ("second_batch", "exit_code", "message"),
-    [(NoQuorum("no majority"), Exit.REFUSED, "stopped after 2 of 5 keys"), ((3, 1), Exit.OK, "1 key is left")],
+    [(NoQuorum("no majority"), Exit.REFUSED, "stopped after 2 of 5 keys"), ((3, 1), Exit.ABSENT, "1 key is left")],
     ids=["refused", "key is left"],
 )
 def test_delete_of_a_range_reports_what_is_left(second_batch, exit_code, message):

@@ -93,26 +93,26 @@ def test_put_with_a_condition_and_a_lifetime(store):
         assert store.keys() == ["a", "k/1", "k/3", "s"], lifetime
 
 
-@pytest.mark.parametrize("all_types", ["", "--all-types"])
+@pytest.mark.parametrize("types", ["--strings-only", "--all-types"])
 @pytest.mark.parametrize(
     ("bounds", "strings"),
     [("--prefix s", []), ("--start k/2 --end z", ["k/2", "k/3"])],
     ids=["prefix", "start and end"],
 )
-def test_dry_run_counts_what_the_delete_removes(store, bounds, strings, all_types):
+def test_dry_run_counts_what_the_delete_removes(store, bounds, strings, types):
     before = store.keys()
-    removed = [*strings, "s"] if all_types else strings
+    removed = [*strings, "s"] if types == "--all-types" else strings
 
-    (counted,) = documents(store.run(f"kv delete {bounds} {all_types} --dry-run --yes -o json"))
+    (counted,) = documents(store.run(f"kv delete {bounds} {types} --dry-run --yes -o json"))
     assert (counted["deleted"], store.keys()) == (len(removed), before)
 
-    store.run(f"kv delete {bounds} {all_types} --yes")
+    store.run(f"kv delete {bounds} {types} --yes")
     assert store.keys() == [key for key in before if key not in removed]
 
 
 def test_delete_mentions_only_the_other_types_between_both_bounds(store):
     for bounds, has_stream in [("--start a --end s", False), ("--start s --end t", True), ("--start t --end z", False)]:
-        assert ("not removed: 1 stream" in store.run(f"kv delete {bounds}").messages) == has_stream, bounds
+        assert ("holds 1 stream" in store.run(f"kv delete {bounds}").messages) == has_stream, bounds
 
 
 def test_watch_of_the_past(store):

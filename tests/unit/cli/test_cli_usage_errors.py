@@ -17,8 +17,8 @@ Captured = pytest.CaptureFixture[str]
         ("cluster up --nodes three", "'three' is not a whole number from 1 to 15"),
         ("cluster up --nodes 16", "'16' is not a whole number from 1 to 15"),
         ("cluster up --nodes 1.5", "'1.5' is not a whole number from 1 to 15"),
-        ("put k v --if-revision abc", "'abc' is not a whole number of at least 1"),
-        ("put k v --if-revision 0", "'0' is not a whole number of at least 1"),
+        ("put k v --if-revision abc", "'abc' is not a whole number of at least 0"),
+        ("put k v --lease 0", "'0' is not a whole number of at least 1"),
         ("cluster up --wait 11m", "'660' is not a number from 0 to 600"),
         ("lease grant 0.01", "'0.01' is not a number from 1 to 31,622,400"),
     ],
@@ -214,3 +214,15 @@ def test_hints_name_only_existing_commands_and_options() -> None:
     options = {name for command in tree.values() for each in command.params for name in each.opts}
     suggested = {suggestion.split()[0] for alternatives in OPTIONS_ELSEWHERE.values() for suggestion in alternatives}
     assert suggested <= options
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["put color red --if-value blue", "put -x color red", "import file --dry-run", "get k -x", "du --deep"],
+)
+def test_unknown_option_is_not_taken_for_an_argument_that_is_given_or_optional(line, capsys):
+    assert main.run(line.split()) == Exit.USAGE
+
+    message = capsys.readouterr().err
+    assert "option" in message
+    assert "dash" not in message

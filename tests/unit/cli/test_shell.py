@@ -92,11 +92,11 @@ class TestScripts:
         assert script.ran == [["txn"], ["get", "k"]]
         assert script.read[0] == b"value('a') = 'b'\n\n"
 
-    def test_unterminated_here_document_is_reported(
+    def test_command_with_an_unterminated_here_document_is_not_run(
         self, script: ScriptRunner, capsys: pytest.CaptureFixture[str]
     ) -> None:
-        assert script("txn <<END\n\nput a b") == Exit.OK
-        assert script.read == [b"\nput a b\n"]
+        assert script(".continue on\ntxn <<END\n\nput a b") == Exit.INVALID
+        assert script.ran == []
         assert "add a line with only END" in capsys.readouterr().err
 
     def test_leaving_the_shell_ends_the_script(self, script: ScriptRunner) -> None:
