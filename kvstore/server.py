@@ -5,7 +5,6 @@ import errno
 import logging
 import os
 import random
-import shlex
 import signal
 import socket
 import sys
@@ -65,6 +64,7 @@ from kvstore.transport.packet_loss import LossMonitor
 from kvstore.transport.peer_tls import PeerTls
 from kvstore.transport.peers import PeerTransport
 from kvstore.util.clock import SystemClock
+from kvstore.util.shell import shell_line
 from kvstore.util.tasks import Tasks, on_essential_failure
 from kvstore.util.text_files import NotText, first_line, read_by_everybody
 from kvstore.workers.metrics import MainMetrics
@@ -144,8 +144,8 @@ def _explained(error: OSError | KvError, data_dir: str) -> str:
     error_number = error.errno if isinstance(error, OSError) else None
     if isinstance(error, StorageFull) or error_number in DISK_FULL_ERRNOS:
         return (
-            f"{error}: there is no room on the disk of {data_dir} (df -h {data_dir}), and a start writes a little "
-            "there; remove something else from that disk, and start the node again"
+            f"{error}: there is no room on the disk of {data_dir} ({shell_line('df', '-h', data_dir)}), and a start "
+            "writes a little there; remove something else from that disk, and start the node again"
         )
 
     path = str(getattr(error, "filename", None) or "")
@@ -153,7 +153,7 @@ def _explained(error: OSError | KvError, data_dir: str) -> str:
         user = f"{os.geteuid()}:{os.getegid()}"
         return (
             f"{error}: it belongs to another user; was the node started as root once? Give it back, as root, and start "
-            f"the node again: chown -R {user} {shlex.quote(os.path.abspath(data_dir))}"
+            f"the node again: {shell_line('chown', '-R', user, os.path.abspath(data_dir))}"
         )
     return str(error)
 

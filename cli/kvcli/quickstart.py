@@ -11,7 +11,6 @@ The exit code is 0 only if nothing was lost and every prediction held. The clust
 import asyncio
 import math
 import secrets
-import shlex
 import sys
 import sysconfig
 import time
@@ -41,6 +40,7 @@ from kvjepsen.odds.trials import run_trial, verify_in_flight
 from kvjepsen.run.ledger import Ledger, RecordingClient, audit_by_range
 from kvjepsen.run.observer import NotConverged, wait_converged
 from kvstore.errors import KvError, LocalError
+from kvstore.util.shell import shell_line
 from kvstore.util.tasks import Tasks
 
 NODES: Final = 3
@@ -294,7 +294,7 @@ def _check_nodes(directory: Path) -> None:
 
 
 def _path_from_here(path: Path) -> str:
-    return shlex.quote(str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path))
+    return shell_line(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path)
 
 
 @click.command()

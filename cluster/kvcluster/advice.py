@@ -4,9 +4,10 @@ If an error's advice has commands, running all of them in order removes the caus
 an alternative, or only shows more (`kv doctor`), belongs in the text.
 """
 
-import shlex
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
+
+from kvstore.util.shell import shell_line
 
 E = TypeVar("E", bound=BaseException)
 
@@ -37,7 +38,7 @@ def advice_of(error: BaseException) -> list[Advice]:
 
 def cluster_command(directory: Path, *words: str) -> str:
     """The shell line `kv cluster WORDS --dir DIRECTORY`."""
-    return shlex.join(["kv", "cluster", *words, "--dir", str(directory)])
+    return shell_line("kv", "cluster", *words, "--dir", directory)
 
 
 def connect_command(directory: Path) -> str:

@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 from kvstore import limits
 from kvstore.encryption.cipher import KEY_BYTES
 from kvstore.errors import LocalError
+from kvstore.util.shell import shell_line
 from kvstore.util.text_files import NotText, text_of
 
 PLAIN: Final = 0
@@ -107,7 +108,9 @@ def _read_file(path: str) -> bytes:
             if not stat.S_ISREG(status.st_mode):
                 raise BadKeys(f"{path} is not a regular file")
             if status.st_mode & _forbidden_mode_bits(status.st_uid, status.st_gid):
-                raise BadKeys(f"{path} holds keys, but is accessible to other users: chmod 600 {path}")
+                raise BadKeys(
+                    f"{path} holds keys, but is accessible to other users: {shell_line('chmod', '600', path)}"
+                )
             content = file.read(_BYTES_MAX + 1)  # one more byte reveals a file that is too long
     except OSError as error:
         raise BadKeys(f"the key file {path} cannot be read: {error.strerror or error}") from None

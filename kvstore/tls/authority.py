@@ -23,6 +23,7 @@ from kvstore import limits
 from kvstore.errors import LocalError
 from kvstore.util import secret_files
 from kvstore.util.atomic_file import write_atomically
+from kvstore.util.shell import shell_line
 from kvstore.util.text_files import ascii_of
 
 if TYPE_CHECKING:
@@ -256,7 +257,8 @@ def _read_ca(directory: Path) -> "tuple[x509.Certificate, ec.EllipticCurvePrivat
         ca = x509.load_pem_x509_certificate(ascii_of(cert_path.read_bytes()).encode())
         key = load_pem_private_key(ascii_of(key_path.read_bytes()).encode(), password=None)
     except FileNotFoundError as missing:
-        raise CertError(f"{missing.filename}: there is no CA; make one with: kv cert ca --dir {directory}") from None
+        command = shell_line("kv", "cert", "ca", "--dir", directory)
+        raise CertError(f"{missing.filename}: there is no CA; make one with: {command}") from None
     except (ValueError, TypeError) as error:
         raise CertError(f"{cert_path}, {key_path}: the CA cannot be read: {error}") from None
 

@@ -14,6 +14,7 @@ from kvcli.options import global_options, output_mode, settings
 from kvcli.output import Mode
 from kvcli.parsing.seconds import Seconds
 from kvstore import limits as store_limits
+from kvstore.util.shell import shell_line
 
 if TYPE_CHECKING:
     from kvcli.bench.load import Run
@@ -315,10 +316,8 @@ def _print_result(run: "Run", mode: Mode) -> int:
 
     if run.remaining_prefix is not None:
         reason = "were kept" if run.plan.keep else "could not be deleted"
-        output.message(
-            f"the keys under {run.remaining_prefix!r} {reason}. To delete them: kv delete --prefix "
-            f"{run.remaining_prefix}"
-        )
+        delete = shell_line("kv", "delete", "--prefix", run.remaining_prefix)
+        output.message(f"the keys under {run.remaining_prefix!r} {reason}. To delete them: {delete}")
     if run.tally.last_error is not None and not run.tally.total:  # no request has succeeded
         raise run.tally.last_error
     return 0

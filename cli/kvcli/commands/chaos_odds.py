@@ -3,7 +3,6 @@
 import asyncio
 import json
 import math
-import shlex
 import time
 from decimal import Decimal
 from functools import partial
@@ -31,6 +30,7 @@ from kvcli.parsing.odds_options import (
 )
 from kvcli.parsing.seconds import Seconds
 from kvjepsen import limits
+from kvstore.util.shell import shell_line
 
 if TYPE_CHECKING:
     from kvjepsen.odds.plan import FailureModel, Layout, NodeFailure, Trial
@@ -395,7 +395,7 @@ def _command(budget_s: float = _BUDGET_S) -> str:
             if value is not True:  # a switch has no argument
                 values = value if isinstance(value, list) else [value]
                 words.append(",".join(map(_as_argument, values)))
-    return shlex.join(words)
+    return shell_line(*words)
 
 
 def _as_argument(value: object) -> str:

@@ -21,6 +21,7 @@ from kvcli.parsing.setting_flags import setting_flags
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 from kvstore.util.plurals import plural
+from kvstore.util.shell import shell_line
 
 if TYPE_CHECKING:
     from kvstore.node.recovery.log_replay import RecoveredState
@@ -53,12 +54,13 @@ def add(name: str, peer: str) -> None:
     """
     view = run_with_client(lambda client: client.add_member(name, peer))
     _print_json({"name": name, "peer": peer})
-    output.message(f"added {name}; start it with: kv serve --name {name} {_peer_flags(peer)} --join URL ...")
+    serve = shell_line("kv", "serve", "--name", name, *_peer_flags(peer), "--join", "URL", "...")
+    output.message(f"added {name}; start it with: {serve}")
     if (advice := even_size(len(view.members))) is not None:
         output.message(f"once {name} has caught up and votes, {advice}")
 
 
-def _peer_flags(peer: str) -> str:
+def _peer_flags(peer: str) -> list[str]:
     """The flags of `kv serve` for this peer address.
 
     On its own machine a host name may lead to loopback, so a remote member listens on every interface.
@@ -68,8 +70,8 @@ def _peer_flags(peer: str) -> str:
     address = parse_address(peer)
     is_ipv6 = ":" in address.host
     if address.is_loopback or is_ipv6:
-        return f"--listen-peer {peer}"
-    return f"--listen-peer 0.0.0.0:{address.port} --advertise-peer {peer}"
+        return ["--listen-peer", peer]
+    return ["--listen-peer", f"0.0.0.0:{address.port}", "--advertise-peer", peer]
 
 
 @member.command("remove", short_help="Remove a member.")
@@ -192,8 +194,9 @@ def recover(
     output.message(
         f"{config.data_dir} now holds {identity.name}, the only member of the new cluster {identity.cluster_id}"
     )
-    output.continued(f"start it: kv serve --name {identity.name} --data-dir {config.data_dir} ...")
-    output.continued(f"or, with bundles: kv cluster restore {config.data_dir} HOST...")
+    serve = shell_line("kv", "serve", "--name", identity.name, "--data-dir", config.data_dir, "...")
+    output.continued(f"start it: {serve}")
+    output.continued(f"or, with bundles: {shell_line('kv', 'cluster', 'restore', config.data_dir, 'HOST...')}")
     output.continued("never start a member of the old cluster again with its old data directory")
     return Exit.OK
 

@@ -3,7 +3,6 @@ every process on the machine can read.
 """
 
 import os
-import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,6 +12,7 @@ from typing import NamedTuple
 import click
 
 from kvcli import output
+from kvstore.util.shell import shell_line
 from kvstore.util.text_files import read_by_everybody
 
 
@@ -112,5 +112,5 @@ def read_secret(file: str, option: str) -> str:
         raise click.UsageError(f"{option}: {error}") from None
 
     if read_by_everybody(file):
-        output.message(f"{option}: every user on this machine can read {file}: chmod 600 {shlex.quote(file)}")
+        output.message(f"{option}: every user on this machine can read {file}: {shell_line('chmod', '600', file)}")
     return secret

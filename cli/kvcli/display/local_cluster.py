@@ -1,6 +1,5 @@
 """What `kv cluster` prints about a local cluster: its nodes and its faulty links."""
 
-import shlex
 import shutil
 import sys
 from pathlib import Path
@@ -9,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from kvcli import output
 from kvcli.output import Mode
 from kvcluster.advice import advice_of, cluster_command, connect_command
+from kvstore.util.shell import shell_line
 
 if TYPE_CHECKING:
     from kvcluster.roster import Roster
@@ -92,7 +92,7 @@ def connect_line(directory: Path) -> str:
 
     if activate.is_relative_to(Path.cwd()):
         activate = activate.relative_to(Path.cwd())
-    return f". {shlex.quote(str(activate))} && {connect_command(directory)}"
+    return f"{shell_line('.', activate)} && {connect_command(directory)}"
 
 
 def _write_links(links: list[dict[str, Any]], mode: Mode) -> None:

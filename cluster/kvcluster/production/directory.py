@@ -19,7 +19,6 @@ import asyncio
 import fcntl
 import json
 import os
-import shlex
 import shutil
 import time
 import zipfile
@@ -47,6 +46,7 @@ from kvstore.model.results import ClusterView
 from kvstore.tls import authority
 from kvstore.util import secret_files
 from kvstore.util.atomic_file import replacing, write_atomically
+from kvstore.util.shell import shell_line
 from kvstore.util.tasks import Tasks
 
 T = TypeVar("T")
@@ -191,7 +191,7 @@ class Directory:
 
     def adopt_command(self, *hosts: str) -> str:
         """The command line that updates this directory from `hosts`, or from the placeholder HOST if none is given."""
-        return shlex.join(["kv", "cluster", "adopt", *(hosts or ["HOST"]), "--dir", str(self.path)])
+        return shell_line("kv", "cluster", "adopt", *(hosts or ["HOST"]), "--dir", self.path)
 
     # -- what the hosts should run
 
@@ -293,7 +293,7 @@ class Directory:
         """How to renew a client's certificate."""
         if user in OWN_USERS:
             return "kv cluster renew, then kv cluster apply"
-        command = shlex.join(["kv", "cert", "client", user, "--dir", str(self._ca), "--force"])
+        command = shell_line("kv", "cert", "client", user, "--dir", self._ca, "--force")
         return f"{command}, then give the new files to the application"
 
     def issue_certificate(self, name: str, days: int = authority.LEAF_DAYS) -> None:

@@ -14,6 +14,7 @@ from kvjepsen.run.access import Access
 from kvjepsen.run.plan import BadPlan, Plan
 from kvstore.errors import Forbidden, KvError, LocalError, Unauthenticated
 from kvstore.util.plurals import plural
+from kvstore.util.shell import shell_line
 
 FINAL_WRITE_KEY: Final = "chaos/last"
 
@@ -65,7 +66,7 @@ async def require_unused_keys(plan: Plan, nodes: Mapping[str, str], access: Acce
         with suppress(KvError, LocalError):  # the run itself shows that the cluster does not serve
             used = [f"{name}/" for name in plan.workloads if any(await client.count_keys(f"{name}/"))]
     if used:
-        commands = "; ".join(f"kv delete --prefix {prefix} --all-types" for prefix in used)
+        commands = "; ".join(shell_line("kv", "delete", "--prefix", prefix, "--all-types") for prefix in used)
         raise BadPlan(
             f"the cluster has keys that begin with {', '.join(used)}, but the checks need to know every write to such "
             f"keys. Nothing was written. If an earlier run left them, delete them: {commands}"

@@ -13,7 +13,6 @@ A name like `kill+delay` injects two overlapping faults, one on nodes and one on
 `protocols = ["http", "redis"]`, every second client uses the Redis protocol if its workload supports it.
 """
 
-import shlex
 import tomllib
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
@@ -27,6 +26,7 @@ from kvjepsen.workloads import HTTP, PROTOCOLS, WORKLOADS, supporting, usable_wo
 from kvstore import limits as store_limits
 from kvstore.errors import LocalError
 from kvstore.util.plurals import plural
+from kvstore.util.shell import shell_line
 from kvstore.util.text_files import read_text
 
 SCENARIOS: Final = Path(__file__).parents[1] / "scenarios"
@@ -135,7 +135,7 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         sealed = " --sealed" if self.sealed else ""
         workers = f" --workers {self.workers}" if self.workers else ""
         memory = f" --memory-mib {self.memory_mib}" if self.memory_mib else ""
-        at_endpoints = f" --endpoints {shlex.quote(','.join(endpoints))}" if endpoints else ""
+        at_endpoints = f" {shell_line('--endpoints', ','.join(endpoints))}" if endpoints else ""
         return (
             f"kv chaos run --nodes {self.nodes} --workload {','.join(self.workloads)} --nemesis {faults} "
             f"--time {self.seconds:g} --seed {self.seed} --rate {self.rate_hz:g}"

@@ -35,6 +35,7 @@ from kvstore.node.peer_api import MemberHealth
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.node import RaftNode
 from kvstore.util import slices
+from kvstore.util.shell import shell_line
 from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger()
@@ -217,7 +218,7 @@ def join_instructions(engine: RaftNode) -> str:
     address = "HOST:PORT" if own is None else own.peer
     return (
         f"no leader has reached {engine.name} yet. If 'kv status' lists it, check the firewall between the members and "
-        f"{address}; otherwise run: kv member add {engine.name} {address}"
+        f"{address}; otherwise run: {shell_line('kv', 'member', 'add', engine.name, address)}"
     )
 
 

@@ -2,8 +2,10 @@
 
 import errno
 import fcntl
+import io
 import os
 import random
+import shlex
 import shutil
 import tarfile
 from contextlib import closing
@@ -163,6 +165,23 @@ def test_damaged_backup_is_refused(tmp_path, capfd):
     assert recover(backup) == 7
     assert "Take an older one" in capfd.readouterr().err
     assert not Path("new").exists()
+
+
+def test_question_that_nobody_answers_creates_nothing(monkeypatch):
+    write_member("n1", "a")
+    monkeypatch.setattr("sys.stdin", io.StringIO(""))
+
+    assert main.run(["member", "recover", "n1", "--data-dir=new"]) != 0
+    assert not Path("new").exists()
+
+
+def test_advice_keeps_an_odd_path_one_word(capfd):
+    write_member("n1", "a")
+
+    assert main.run(["member", "recover", "n1", "--data-dir", "new $(data)", "--yes"]) == 0
+
+    advice = [line for line in capfd.readouterr().err.splitlines() if ": kv " in line]
+    assert [shlex.split(line)[-2] for line in advice] == ["new $(data)"] * 2
 
 
 def end_marker(folder="journal"):
