@@ -573,8 +573,14 @@ async def _change_permission(services: Services, request: Request, raw_key: str,
     timeout_s = parse.timeout_option(query)
     name = name_of(raw_key, "role")
     body, took_s = await read_body_as(services, request, PermissionBody, timeout_s=timeout_s)
-    permission = body.permission(granting=action == ROLE_GRANT)
-    return await changed(services, request, action, (name, *permission), timeout_s - took_s)
+    verbs, start, end = body.permission(granting=action == ROLE_GRANT)
+
+    if action == ROLE_REVOKE and (start, end) == (b"", None):
+        # Nodes up to 0.20 stored a grant from the byte 0 as it was given, and no other request can name that range.
+        auth = await services.store.view(queries.users_and_roles(), timeout_s=timeout_s - took_s)
+        if auth.roles.get(name, {}).get((b"\0", None), 0) & verbs:
+            start = b"\0"
+    return await changed(services, request, action, (name, verbs, start, end), timeout_s - took_s)
 
 
 def _role(name: str, permissions: list[Permission]) -> RoleBody:

@@ -52,6 +52,6 @@ def refuse_empty_bounds(bounds: Iterable[bytes | None]) -> None:
     """Raises BadRequest if the prefix, start or end of a delete or a grant is empty, as an unset variable leaves it."""
     if b"" in bounds:
         raise BadRequest(
-            "prefix, start or end is empty; nothing was done. Omit a bound to leave that side open. For all keys, give "
+            "prefix, start or end is empty. Omit a bound to leave that side open. For all keys, give "
             'start=%00 in a query, or "start": "\\u0000" in JSON'
         )

@@ -8,6 +8,8 @@ import pytest
 
 from kvcli.exit_codes import Exit
 from kvcli.parsing.empty_values import MAY_BE_EMPTY
+from kvstore.model import commands
+from kvstore.model.auth import ROLE_GRANT, WRITE
 from tests.support.cli.command_tree import COMMAND_TREE
 from tests.support.table_store import KEYS, PASSWORD, TableStore
 
@@ -129,6 +131,16 @@ def test_grant_from_the_lowest_key_allows_reading_the_empty_prefix(store):
     store.run(call.enable_auth(PASSWORD))
 
     assert store.run(call.range(prefix=""), user="u", password=PASSWORD).count == len(KEYS)
+
+
+def test_grant_that_an_older_node_stored_from_the_lowest_key_can_be_revoked(store):
+    before = store.run("kv role show r")
+    grant = commands.ChangeAuth(ROLE_GRANT, ("r", WRITE, b"\0", None), None)
+    store.cluster.run(store.cluster.node(store.leader).write(grant, timeout_s=1.0))
+    assert store.run("kv role show r") != before
+
+    assert store.run("kv role revoke r write --prefix ''").exit_code == Exit.OK
+    assert store.run("kv role show r") == before
 
 
 def test_advice_for_deleting_all_keys_in_a_transaction_works(store):
