@@ -282,7 +282,9 @@ def unknown_option_message(name: str, ctx: click.Context, words: Sequence[str], 
     if isinstance(ctx.command, click.Group) and looks_like_option and not suggestion:
         return f"{message} The options of a command go after its name: {path} COMMAND {name} ..."
     if trailing := _trailing(ctx):
-        if suggestion:
+        from kvcli.process.child import child_command
+
+        if suggestion or child_command():
             return message
         return f"{message} Put the command to run after --: {path} {_arguments(ctx)[0]} -- {trailing}"
     if not _may_be_argument(name, ctx, words):

@@ -1,5 +1,7 @@
 """Usage error messages: invalid numbers, and how to get help in a shell."""
 
+import re
+
 import click
 import pytest
 
@@ -218,11 +220,18 @@ def test_hints_name_only_existing_commands_and_options() -> None:
 
 @pytest.mark.parametrize(
     "line",
-    ["put color red --if-value blue", "put -x color red", "import file --dry-run", "get k -x", "du --deep"],
+    [
+        "put color red --if-value blue",
+        "put -x color red",
+        "import file --dry-run",
+        "get k -x",
+        "du --deep",
+        "lock n -x -- true",
+    ],
 )
 def test_unknown_option_is_not_taken_for_an_argument_that_is_given_or_optional(line, capsys):
     assert main.run(line.split()) == Exit.USAGE
 
     message = capsys.readouterr().err
     assert "option" in message
-    assert "dash" not in message
+    assert not re.search(r"(needs|after) --", message)
