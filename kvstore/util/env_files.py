@@ -24,6 +24,7 @@ SHELL_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 _BLANK: Final = re.compile(r"[\s\ufeff]*(?:#.*)?")  # concatenated files may have a byte order mark between them
 _ASSIGNMENT: Final = re.compile(r"[\s\ufeff]*(?:export[ \t]+)?([\w./:@%+~-]+)[ \t]*=[ \t]*(['\"])?")
+_FURTHER_EXPORT: Final = re.compile(r"[\s\ufeff]*export[ \t][^=#]*=[^ \t]*[ \t]+\w+=")  # as in: export A=1 B=2
 _AFTER_QUOTE: Final = re.compile(r"[ \t]*(?:#.*)?")
 _COMMENT: Final = re.compile(r"[ \t]#")
 _QUOTED: Final = {"'": re.compile(r"[^']*"), '"': re.compile(r'(?:[^"\\]|\\.)*+')}
@@ -48,6 +49,10 @@ class EnvSyntaxError(ValueError):
     def __init__(self, line: int, problem: str) -> None:
         super().__init__(problem)
         self.line = line
+
+
+class NotAnAssignment(EnvSyntaxError):
+    """The line is of another format."""
 
 
 class Parser:
@@ -81,7 +86,7 @@ class Parser:
 
         assignment = _ASSIGNMENT.match(line)
         if assignment is None:
-            raise EnvSyntaxError(number, "expected NAME=VALUE, or a comment that begins with #")
+            raise NotAnAssignment(number, "expected NAME=VALUE, or a comment that begins with #")
         name, quote = assignment.groups()
         if quote is None:
             return Variable(number, name, self._unquoted(number, line))
@@ -131,6 +136,8 @@ class Parser:
             raise EnvSyntaxError(
                 number, "the value has typographic quotes: write \" or ' instead, or around them to keep them"
             )
+        if _FURTHER_EXPORT.match(line):
+            raise EnvSyntaxError(number, "a shell reads several variables here: give each a line, or quote the value")
         self._refuse_expansion(number, value)
         return value
 

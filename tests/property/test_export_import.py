@@ -100,7 +100,7 @@ async def export_and_import(source: MemoryStore, target: MemoryStore, form: str)
         importer = Importer(writer, level="quorum", in_flight=4, give_up_s=60, progress=Progress("imported"))
         summary = await importer.run(from_file(io.BytesIO(file), "export"))
 
-    assert (summary.problems, summary.exit_code, exporter.messages()) == ([], 0, [])
+    assert (summary.problems, summary.exit_code, exporter.messages()) == ([], 0 if exporter.keys else 1, [])
     assert summary.keys == exporter.keys == len(contents(source.machine))
 
 

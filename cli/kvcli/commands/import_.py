@@ -4,10 +4,9 @@ import asyncio
 import os
 import stat
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
-from functools import partial
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
 import click
 
@@ -21,14 +20,22 @@ from kvstore.errors import LocalError
 from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
-    from kvcli.transfer.data_files import Item, Problem
-    from kvcli.transfer.importer import Summary
+    from kvcli.transfer.importer import Importer, Summary
+    from kvcli.transfer.read_ahead import Items, Source
     from kvcli.transfer.redis_source import RedisSource
     from kvstore.client import AsyncClient, LevelName
 
-_PROBLEMS_MAX = 1_000
-_KEYS_PER_YIELD = 1_000
 _FORMS = ["ndjson", "json", "env", "etcd", "consul"]
+
+
+class _Options(NamedTuple):
+    """The options that say how the keys are written, whatever their source."""
+
+    level: "LevelName"
+    in_flight: int
+    give_up_s: float
+    delete_extra: bool
+    dry_run: bool
 
 
 def _is_url(file: str) -> bool:
@@ -57,10 +64,18 @@ class _Source(click.Path):
     help="Write to this Redis database. [default: that of the URL or record]",
 )
 @click.option("--no-verify", is_flag=True, help="Do not compare the copy with the Redis server.")
-@click.option("--delete-extra", is_flag=True, help="Delete the keys that the Redis server lacks.")
+@click.option("--shard", is_flag=True, help="Accept one node of a Redis Cluster, with its part of the keys.")
+@click.option("--delete-extra", is_flag=True, help="Delete the keys below --prefix that the source lacks.")
+@click.option("--dry-run", is_flag=True, help="List the keys that would be added, changed and deleted.")
 @click.option("--include", metavar="GLOB", multiple=True, help="With --tree: only matching names or relative paths.")
 @click.option("--skip-too-large", is_flag=True, help="Skip values above the size limit.")
-@click.option("--skip-leased", is_flag=True, help="Skip keys that had a lease, and would no longer expire.")
+@click.option("--skip-leased", is_flag=True, help="Skip keys that had a lease.")
+@click.option(
+    "--ttl",
+    type=Seconds(store_limits.LEASE_TTL_MS_MIN / 1000, store_limits.KEY_TTL_MS_MAX / 1000),
+    metavar="SECONDS",
+    help="The time to live of keys that had a lease, but name no deadline.",
+)
 @click.option("--level", type=Choice(["quorum", "all"]), default="quorum", show_default=True, help="Consistency level.")
 @click.option(
     "--in-flight",
@@ -87,17 +102,23 @@ def import_(
     prefix: str,
     database: int | None,
     no_verify: bool,
+    shard: bool,
     delete_extra: bool,
+    dry_run: bool,
     include: tuple[str, ...],
     skip_too_large: bool,
     skip_leased: bool,
+    ttl: float | None,
     level: "LevelName",
     in_flight: int,
     give_up: float,
 ) -> int:
     """Import keys from FILE (- is standard input): an export of kv, etcdctl, consul or redis-dump, a JSON object, or
-    NAME=VALUE lines. A file is validated before anything is written; a pipe is imported as it arrives. Keys whose
-    deadline has passed are skipped.
+    NAME=VALUE lines. Keys whose deadline has passed are skipped. A file with an error changes nothing.
+
+    Up to 1,024 strings that do not expire, and 4 MiB, are written at one revision. Then --delete-extra makes the prefix
+    equal to the file, except for keys of granted leases, such as held locks. Other sources are written key by key. A
+    longer pipe is written as it arrives, up to its first error.
 
     If FILE is redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE] (or valkey://; rediss:// for TLS), copy all types with
     their times to live, and then compare both sides. Keys that only the copy has are listed, except those that FLUSHDB
@@ -108,7 +129,7 @@ def import_(
 
     Failed writes and writes with unknown outcome are retried, so no other client should write these keys meanwhile. A
     summary goes to standard error (-o json: standard output), also after Ctrl-C. Exit code 0 if everything was written
-    or deliberately skipped, 7 if keys could not be imported or differ.
+    or deliberately skipped, 1 if the source is empty, 7 if keys could not be imported or differ.
     """
     if (file is None) == (tree is None):  # both or neither
         raise click.UsageError("Give either a FILE (- for standard input) or --tree DIR.")
@@ -116,37 +137,43 @@ def import_(
         raise click.UsageError("--include requires --tree.")
     if tree is not None and form:
         raise click.UsageError("--format cannot be combined with --tree, which imports files unchanged.")
-    if delete_extra and (no_verify or not _is_url(file or "")):
-        raise click.UsageError("--delete-extra requires the URL of a Redis server, and excludes --no-verify.")
+    is_redis = file is not None and _is_url(file)
+    if is_redis and form:
+        raise click.UsageError("--format cannot be combined with the URL of a Redis server.")
+    if shard and not is_redis:
+        raise click.UsageError("--shard requires the URL of a Redis server.")
+    if ttl is not None and (skip_leased or is_redis or tree is not None):
+        raise click.UsageError("--ttl cannot be combined with --skip-leased, --tree or the URL of a Redis server.")
+    if delete_extra and (no_verify or tree is not None):
+        raise click.UsageError("--delete-extra cannot be combined with --no-verify or --tree.")
 
     from kvcli.transfer.data_files import Renaming, Tree, from_file
-    from kvcli.transfer.import_report import print_summary
-    from kvcli.transfer.importer import Summary
     from kvstore.model.primitives import database_prefix
 
-    if file is not None and _is_url(file):
-        if form:
-            raise click.UsageError("--format cannot be combined with the URL of a Redis server.")
-        redis = _redis_source(file, database, key_bytes(strip_prefix), key_bytes(prefix), skip_too_large)
-        summary = run_with_client(
-            lambda client: _copy(
-                client, redis, level, in_flight, give_up, verify=not no_verify, delete_extra=delete_extra
-            )
-        )
-        return print_summary(summary)
-
+    options = _Options(level, in_flight, give_up, delete_extra, dry_run)
     renaming = Renaming(key_bytes(strip_prefix), key_bytes(prefix))
+    if file is not None and is_redis:
+        redis = _redis_source(file, database, renaming.strip, renaming.prefix, skip_too_large)
+        if delete_extra:
+            _require_folder(redis.prefix)  # that of a database other than 0 is one
+        return run_with_client(lambda client: _from_redis(client, redis, options, verify=not no_verify, shard=shard))
+
+    if delete_extra:
+        _require_folder(renaming.prefix)
+    target = database_prefix(database or 0) + renaming.prefix
+    if tree is not None:
+        directory = Tree(tree, include, skip_too_large)
+        return _from_files(tree, lambda: directory.items(target, renaming.strip), target, options, rereadable=True)
+
+    name = file or "-"
     with ExitStack() as stack:
-        total: int | None = None
-        if tree is not None:
-            directory = Tree(tree, include, skip_too_large)
-            items = directory.items(database_prefix(database or 0) + renaming.prefix, renaming.strip)
-            total = len(directory.files)
-        else:
-            name = file or "-"
-            source = sys.stdin.buffer if name == "-" else stack.enter_context(open(name, "rb"))
-            read = partial(
-                from_file,
+        source = sys.stdin.buffer if name == "-" else stack.enter_context(open(name, "rb"))
+        start = source.tell() if _is_regular_file(source) else None
+
+        def read() -> "Items":
+            if start is not None:
+                source.seek(start)
+            return from_file(
                 source,
                 name,
                 form,
@@ -154,23 +181,71 @@ def import_(
                 database=database,
                 skip_too_large=skip_too_large,
                 skip_leased=skip_leased,
+                leased_ttl_ms=None if ttl is None else round(ttl * 1000),
             )
-            if _can_be_read_twice(source):
-                # A first pass validates the file. It prints no warnings, because the second does.
-                start = source.tell()
-                try:
-                    total, problems = asyncio.run(_validate(read(warn=lambda _: None)))
-                except KeyboardInterrupt:
-                    output.message("interrupted: nothing was imported")
-                    return Exit.INTERRUPTED
-                if problems:
-                    output.message(f"nothing was imported, because {name} has errors:")
-                    return print_summary(Summary(problems=problems))
-                source.seek(start)
-            items = read()
 
-        summary = run_with_client(lambda client: _import(client, items, total, level, in_flight, give_up))
-        return print_summary(summary, total)
+        return _from_files(name, read, target, options, rereadable=start is not None)
+
+
+def _require_folder(prefix: bytes) -> None:
+    if not prefix.endswith((b"/", b":")):
+        raise click.UsageError("--delete-extra requires a --prefix that ends in / or :, since 'app' includes 'apple'.")
+
+
+def _is_regular_file(source: "BinaryIO") -> bool:
+    try:
+        return stat.S_ISREG(os.fstat(source.fileno()).st_mode)
+    except (OSError, ValueError):
+        return False
+
+
+def _from_files(name: str, read: "Callable[[], Items]", prefix: bytes, options: _Options, *, rereadable: bool) -> int:
+    """Import a file, a pipe or a directory, whose keys get `prefix`. Returns the exit code."""
+    from kvcli.transfer.import_report import print_summary
+    from kvcli.transfer.importer import Summary
+    from kvcli.transfer.read_ahead import HasErrors, read_ahead
+    from kvcli.transfer.transaction import CannotDelete, NotAtomic
+
+    async def run(client: "AsyncClient") -> int:
+        try:
+            source = await read_ahead(read, can_be_read_twice=rereadable)
+        except asyncio.CancelledError:
+            _survive_interrupt()
+            output.message("interrupted: nothing was imported")
+            return Exit.INTERRUPTED
+        except HasErrors as refusal:
+            output.message(f"nothing was imported, because {name} has errors:")
+            return print_summary(Summary(problems=refusal.errors))
+
+        try:
+            return await _write_source(client, source, prefix, options)
+        except NotAtomic as reason:
+            raise CannotDelete(f"{reason}. Nothing was imported.") from None
+
+    return run_with_client(run)
+
+
+async def _write_source(client: "AsyncClient", source: "Source", prefix: bytes, options: _Options) -> int:
+    """Write `source` at one revision, or else key by key. Raises NotAtomic if --delete-extra rules the latter out."""
+    from kvcli.transfer.dry_run import preview
+    from kvcli.transfer.import_report import print_preview, print_summary
+    from kvcli.transfer.transaction import NotAtomic, deleting_extra_keys, transaction_of
+
+    deleting = await deleting_extra_keys(client, transaction_of(source), prefix) if options.delete_extra else None
+    if options.dry_run:
+        changes = await preview(client, source.items)
+        changes.deleted = sorted(deleting.extra) if deleting else []
+        return print_preview(changes)
+
+    try:
+        transaction = deleting or transaction_of(source)
+        summary = await _import(client, options, source.total, lambda importer: importer.run_at_once(transaction))
+    except NotAtomic as reason:
+        if deleting:
+            raise
+        summary = await _import(client, options, source.total, lambda importer: importer.run(source.items))
+        summary.not_atomic = str(reason)
+    return print_summary(summary, source.total)
 
 
 def _redis_source(url: str, database: int | None, strip: bytes, prefix: bytes, skip_too_large: bool) -> "RedisSource":
@@ -189,96 +264,80 @@ def _redis_source(url: str, database: int | None, strip: bytes, prefix: bytes, s
     return RedisSource(server, Renaming(strip, database_prefix(target) + prefix), skip_too_large)
 
 
-async def _copy(
-    client: "AsyncClient",
-    redis: "RedisSource",
-    level: "LevelName",
-    in_flight: int,
-    give_up_s: float,
-    *,
-    verify: bool,
-    delete_extra: bool,
-) -> "Summary":
-    """Import the keys of a Redis server, and then compare both sides, if `verify` is set."""
-    from kvcli.display.progress import Progress
-    from kvcli.transfer.verification import check_source, compare, delete_extra_keys
+async def _from_redis(
+    client: "AsyncClient", redis: "RedisSource", options: _Options, *, verify: bool, shard: bool
+) -> int:
+    """Import the keys of a Redis server. Returns the exit code."""
+    from kvcli.transfer.dry_run import preview
+    from kvcli.transfer.import_report import print_preview, print_summary
+    from kvcli.transfer.transaction import EMPTY_SOURCE, CannotDelete
+    from kvcli.transfer.verification import check_source, extra_keys
 
     async with redis:
-        await check_source(redis, verify=verify, delete_extra=delete_extra)
-        summary = await _import(
-            client, redis.items(), total=None, level=level, in_flight=in_flight, give_up_s=give_up_s
-        )
-        if not verify or summary.interrupted or summary.fatal is not None:
-            if count := len(redis.with_expiring_fields):
-                output.warn(f"the fields of {plural(count, 'hash', 'hashes')} have lost their times to live")
-            return summary
+        await check_source(redis, verify=verify, delete_extra=options.delete_extra, shard=shard)
+        if not options.dry_run:
+            return print_summary(await _copy(client, redis, options, verify=verify))
+        changes = await preview(client, redis.items())
 
-        not_copied = {problem.where for problem in summary.problems}
-        with Progress("compared") as progress:
-            summary.comparison = await compare(client, redis, not_copied, progress)
+    if options.delete_extra:
+        if not redis.copied:
+            raise CannotDelete(EMPTY_SOURCE)
+        not_copied = {problem.where for problem in changes.summary.problems}
+        changes.deleted = [info.key for info in await extra_keys(client, redis, redis.copied.keys(), not_copied)]
+    return print_preview(changes)
 
-    if delete_extra:
+
+async def _copy(client: "AsyncClient", redis: "RedisSource", options: _Options, *, verify: bool) -> "Summary":
+    """Write the keys of a Redis server, and then compare both sides, if `verify` is set."""
+    from kvcli.display.progress import Progress
+    from kvcli.transfer.verification import compare, delete_extra_keys
+
+    summary = await _import(client, options, None, lambda importer: importer.run(redis.items()))
+    if not verify or summary.interrupted or summary.fatal is not None:
+        if count := len(redis.with_expiring_fields):
+            output.warn(f"the fields of {plural(count, 'hash', 'hashes')} have lost their times to live")
+        return summary
+
+    not_copied = {problem.where for problem in summary.problems}
+    with Progress("compared") as progress:
+        summary.comparison = await compare(client, redis, not_copied, progress)
+
+    if options.delete_extra:
         summary.fatal = summary.comparison.listing_error  # extra keys that cannot be listed cannot be deleted
         with Progress("deleted", len(summary.comparison.extra)) as progress:
-            await delete_extra_keys(client, summary.comparison, level, in_flight, progress)
+            await delete_extra_keys(client, summary, options.level, options.in_flight, progress)
     return summary
 
 
-def _can_be_read_twice(source: "BinaryIO") -> bool:
-    try:
-        return stat.S_ISREG(os.fstat(source.fileno()).st_mode)
-    except (OSError, ValueError):
-        return False
-
-
-async def _validate(items: "AsyncIterator[Item | Problem]") -> "tuple[int, list[Problem]]":
-    """Count the keys and collect the errors."""
-    from kvcli.transfer.data_files import Problem
-
-    count = 0
-    problems = []
-    async for item in items:
-        if not isinstance(item, Problem):
-            if item.ends_key:
-                count += 1
-            # Reading a file never waits, so this yields now and then, to let Ctrl-C interrupt. One part may be large.
-            if item.part is not None or count % _KEYS_PER_YIELD == 0:
-                await asyncio.sleep(0)
-        elif not item.by_rule:
-            problems.append(item)
-            if len(problems) == _PROBLEMS_MAX:
-                break
-    return count, problems
-
-
 async def _import(
-    client: "AsyncClient",
-    items: "AsyncIterator[Item | Problem]",
-    total: int | None,
-    level: "LevelName",
-    in_flight: int,
-    give_up_s: float,
+    client: "AsyncClient", options: _Options, total: int | None, run: "Callable[[Importer], Awaitable[Summary]]"
 ) -> "Summary":
+    """The summary of `run` with a new importer, also after Ctrl-C."""
     from kvcli.display.progress import Progress
     from kvcli.transfer.importer import Importer
 
     with Progress("imported", total) as progress:
         importer = Importer(
             client,
-            level=level,
-            in_flight=in_flight,
-            give_up_s=give_up_s,
+            level=options.level,
+            in_flight=options.in_flight,
+            give_up_s=options.give_up_s,
             progress=progress,
             timeout_s=settings().timeout_s,
         )
         try:
-            return await importer.run(items)
-        except asyncio.CancelledError:  # Ctrl-C: the task goes on, so that the summary is printed
-            if (task := asyncio.current_task()) is not None:
-                task.uncancel()
+            return await run(importer)
+        except asyncio.CancelledError:
+            _survive_interrupt()
             return importer.summary
         except (OSError, LocalError):
             progress.message(
                 f"{plural(importer.summary.keys, 'key was', 'keys were')} imported; the rest could not be read"
             )
             raise
+
+
+def _survive_interrupt() -> None:
+    """After Ctrl-C, lets the cancelled task go on, so that it can say what was written."""
+    if (task := asyncio.current_task()) is not None:
+        task.uncancel()

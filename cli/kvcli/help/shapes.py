@@ -67,8 +67,10 @@ SHAPES: Final[dict[str, str]] = {
     "settings set": "{feature_level, settings: {NAME: {value, min, max, unit}}}",
     "import": (
         "{complete, interrupted, keys, unknown, leased, bytes, seconds, retries, longest_pause_seconds, skipped: [], "
-        "failed: [], expired, verified, different: [], extra: [], deleted, unchecked: [], shortened, ignored: {}}"
+        "failed: [], expired, verified, different: [], extra: [], deleted, unchecked: [], shortened, ignored: {}, "
+        "revision}"
     ),
+    "import --dry-run": "{added: [], changed: [], deleted: [], unchanged}",
     "du": (
         "{keys, memory_bytes, databases: [{database, keys, memory_bytes}], prefixes: [{prefix, database, keys, "
         "memory_bytes}], largest: [{key, type, length, memory_bytes, ttl_ms, lease}]}"

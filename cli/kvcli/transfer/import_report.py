@@ -8,6 +8,7 @@ from kvcli.exit_codes import explain
 from kvcli.options import settings
 from kvcli.output import Mode, printable
 from kvcli.transfer.data_files import Problem
+from kvcli.transfer.dry_run import Preview
 from kvcli.transfer.importer import Comparison, Summary
 from kvstore import limits
 from kvstore.util.plurals import plural
@@ -16,59 +17,79 @@ _LISTED_MAX: Final = 20
 _EXAMPLES_MAX: Final = 5
 
 
+def print_preview(preview: Preview) -> int:
+    """Print the result of a dry run, and return the exit code."""
+    summary = preview.summary
+    _print_left_out(summary)
+
+    if settings().output is Mode.JSON:
+        keys = {"added": preview.added, "changed": preview.changed, "deleted": preview.deleted}
+        names = {change: list(map(printable, each)) for change, each in keys.items()}
+        output.write_json({**names, "unchanged": preview.unchanged})
+    else:
+        for change, each in (("add", preview.added), ("change", preview.changed), ("delete", preview.deleted)):
+            for key in each:
+                output.write_line(f"{change}\t{printable(key)}")
+
+    output.message(
+        f"dry run, nothing was written: {len(preview.added):,} to add, {len(preview.changed):,} to change, "
+        f"{len(preview.deleted):,} to delete, {preview.unchanged:,} unchanged"
+    )
+    return summary.exit_code
+
+
 def print_summary(summary: Summary, total: int | None = None) -> int:
     """Print the result, and return the exit code. `total` is the number of keys in the source, if that is known."""
-    _print_problems("skipped", [problem for problem in summary.problems if problem.by_rule])
-    _print_problems("not imported", [problem for problem in summary.problems if not problem.by_rule])
+    _print_left_out(summary)
     _print_problems("differs", summary.comparison.different if summary.comparison else [])
     if summary.interrupted:
         output.message("interrupted. The same command may be run again.")
     elif summary.fatal is not None:
         output.message(f"gave up: {explain(summary.fatal)} The same command may be run again.")
-    elif not (summary.keys or summary.problems or summary.expired):
-        output.warn("nothing was imported: the source is empty, or no key of it was selected")
 
     if settings().output is Mode.JSON:
         output.write_json(summary.to_json())
-    elif summary.keys or not summary.problems:  # otherwise the errors are the summary
-        ended_early = summary.interrupted or summary.fatal is not None
-        keys = plural(summary.keys, "key")
-        if ended_early and total is not None:
-            keys = f"{summary.keys:,} of {plural(total, 'key')}"
-        unknown = f"; {summary.unknown:,} more may have been written" if summary.unknown else ""
-        output.message(
-            f"imported {keys}, {human_bytes(summary.bytes)} in {summary.seconds:.1f} s, "
-            f"{plural(summary.retries, 'retry', 'retries')}{unknown}"
-        )
-        if summary.leased:
-            output.message(
-                f"{summary.leased:,} of them had a lease or a time to live, and will not expire here. "
-                "Use --skip-leased to skip such keys."
-            )
-        if summary.expired:
-            output.message(f"skipped {plural(summary.expired, 'key')} whose deadline has passed")
+    elif summary.keys or summary.interrupted or summary.fatal is not None:  # otherwise the messages above say all
+        _print_written(summary, total)
 
-    _print_losses(summary)
-    if summary.comparison:
+    if summary.shortened:
+        days = limits.KEY_TTL_MS_MAX // 86_400_000
+        output.message(f"the time to live of {plural(summary.shortened, 'key')} was cut to the limit of {days:,} days")
+    if summary.deleted:
+        output.message(f"deleted {plural(summary.deleted, 'key')} that the source lacks")
+    if summary.comparison and (not summary.is_empty or summary.comparison.different):
         _print_comparison(summary.comparison, len(summary.problems))
     return summary.exit_code
 
 
-def _print_losses(summary: Summary) -> None:
-    if summary.shortened:
-        days = limits.KEY_TTL_MS_MAX // 86_400_000
-        output.message(f"the time to live of {plural(summary.shortened, 'key')} was cut to the limit of {days:,} days")
-    for name, count in summary.ignored.most_common(_LISTED_MAX):
-        output.warn(f"ignored the member {name[:64]!r} of {plural(count, 'key')}: the store has no place for it")
-    if len(summary.ignored) > _LISTED_MAX:
-        output.warn(f"ignored {plural(len(summary.ignored) - _LISTED_MAX, 'more member')}; -o json lists all")
+def _print_left_out(summary: Summary) -> None:
+    _print_problems("skipped", [problem for problem in summary.problems if problem.by_rule])
+    _print_problems("not imported", [problem for problem in summary.problems if not problem.by_rule])
+    if summary.expired:
+        output.message(f"skipped {plural(summary.expired, 'key')} whose deadline has passed")
+    if summary.is_empty:
+        output.message("nothing was imported: the source is empty, or no key of it was selected")
+
+
+def _print_written(summary: Summary, total: int | None) -> None:
+    keys = plural(summary.keys, "key")
+    if total is not None and (summary.interrupted or summary.fatal is not None):
+        keys = f"{summary.keys:,} of {plural(total, 'key')}"
+    unknown = f"; {summary.unknown:,} more may have been written" if summary.unknown else ""
+    at_once = "" if summary.revision is None else f", all at revision {summary.revision}"
+    output.message(
+        f"imported {keys}, {human_bytes(summary.bytes)} in {summary.seconds:.1f} s, "
+        f"{plural(summary.retries, 'retry', 'retries')}{at_once}{unknown}"
+    )
+
+    if summary.not_atomic and summary.keys > 1:
+        output.message(f"the keys were written one by one, not at one revision: {summary.not_atomic}")
+    if summary.leased:
+        output.message(f"{summary.leased:,} of them had a lease, and now expire after --ttl")
 
 
 def _print_comparison(comparison: Comparison, left_out: int) -> None:
     """Says "verified" only if both sides are equal and everything was checked."""
-    if comparison.deleted:
-        output.message(f"deleted {plural(comparison.deleted, 'key')} that only the copy had")
-
     findings = list(comparison.unchecked)
     if left_out:
         findings.append("the copy lacks the keys that were skipped or not imported")

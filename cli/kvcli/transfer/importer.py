@@ -1,8 +1,9 @@
-"""Write many keys in concurrent batches, surviving the loss of a leader.
+"""Write many keys in one transaction or in concurrent batches, surviving the loss of a leader.
 
 A write whose outcome is unknown is repeated only under its first name. Otherwise a stalled node could apply the
-abandoned copy after the import has ended. The client does that for strings, and `_Restore` for the other types and for
-keys with a deadline. Duplicate keys and the parts of a key are applied in order: each has at most one write in flight.
+abandoned copy after the import has ended. The client does that for strings and transactions, and `_Restore` for the
+other types and for keys with a deadline. Duplicate keys and the parts of a key are applied in order: each has at most
+one write in flight.
 
 A batch is sent when it is full or nothing else is in flight, so slow input is written as it arrives.
 """
@@ -12,20 +13,30 @@ import base64
 import random
 import secrets
 import time
-from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from kvcli import limits
 from kvcli.display.progress import Progress
-from kvcli.exit_codes import Exit
+from kvcli.exit_codes import Exit, has_unknown_outcome
 from kvcli.output import printable
 from kvcli.transfer.data_files import Item, Problem
 from kvcli.transfer.records import now_ms
+from kvcli.transfer.transaction import NotAtomic, Transaction
 from kvstore import limits as store_limits
 from kvstore.client import AsyncClient, KeyInfo, KeyPart, LevelName, Put
-from kvstore.errors import BadRequest, ConnectionLost, DeadlineExceeded, KvError, LocalError, StorageFull, WrongType
+from kvstore.errors import (
+    BadRequest,
+    DeadlineExceeded,
+    KvError,
+    LocalError,
+    StorageFull,
+    TooLarge,
+    UpgradeIncomplete,
+    WrongType,
+)
 from kvstore.util.tasks import Tasks
 
 _BACKOFF_S_MIN: Final = 0.025
@@ -37,7 +48,9 @@ _REPORT_STALL_S: Final = 5.0
 _LAST_S: Final = 2.0  # how long requests in flight may still take after an interruption
 
 _Attempt = Callable[[list[Item]], Awaitable[Sequence[object]]]
-"""Sends items once. The result of each is an error, or anything else if it was written."""
+"""Sends items once. The result of each is an error, `_ANOTHER_WAY`, or anything else if it was written."""
+_ANOTHER_WAY: Final = object()
+"""The item was not written, and needs another kind of request."""
 
 
 @dataclass
@@ -45,16 +58,16 @@ class Comparison:
     """How a copy compares with its source.
 
     `equal` counts the keys that match; `different` are those that do not, and `causes` explains why. `extra` keys exist
-    only in the copy, and `deleted` counts those that were removed instead. `unchecked` says what could not be checked.
+    only in the copy. `unchecked` says what could not be checked.
     """
 
+    source_keys: int = 0
     equal: int = 0
     different: list[Problem] = field(default_factory=list)
     causes: list[str] = field(default_factory=list)
     extra: list[KeyInfo] = field(default_factory=list)
     listing_error: KvError | None = None
     """Why `extra` is unknown."""
-    deleted: int = 0
     unchecked: list[str] = field(default_factory=list)
 
 
@@ -62,10 +75,12 @@ class Comparison:
 class Summary:
     """The result of an import.
 
-    `keys` were acknowledged, `unknown` have an unknown outcome, and the rest were not written. `leased` of the keys had
-    a lease in the source; `expired` keys were skipped because their deadline has passed. `fatal` is the error that
-    ended the import early; `longest_pause_s` is the longest time without an acknowledgement. `shortened` keys had a
-    longer time to live than the store allows. `ignored` counts, by name, the members of records that were not stored.
+    `keys` were acknowledged, `unknown` have an unknown outcome, and the rest were not written. `leased` of the keys got
+    a new deadline for their lease; `expired` keys were skipped because their deadline has passed. `fatal` is the error
+    that ended the import early; `longest_pause_s` is the longest time without an acknowledgement. `shortened` keys had
+    a longer time to live than the store allows. `deleted` keys were not in the source.
+
+    An import that was one transaction has its `revision`. Otherwise `not_atomic` may say why it was not.
     """
 
     keys: int = 0
@@ -76,12 +91,19 @@ class Summary:
     leased: int = 0
     expired: int = 0
     shortened: int = 0
-    ignored: Counter[str] = field(default_factory=Counter)
+    deleted: int = 0
+    revision: int | None = None
+    not_atomic: str = ""
     comparison: Comparison | None = None
     longest_pause_s: float = 0.0
     problems: list[Problem] = field(default_factory=list)
     fatal: KvError | LocalError | None = None
     interrupted: bool = False
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether an import that ran to its end has found no key, as when the command before a pipe fails."""
+        return not (self.keys or self.problems or self.expired or self.interrupted or self.fatal)
 
     @property
     def exit_code(self) -> int:
@@ -92,6 +114,8 @@ class Summary:
             return self.fatal.exit_code
         if self.comparison and self.comparison.different:
             return Exit.INVALID
+        if self.is_empty:
+            return Exit.ABSENT
         return Exit.OK if all(problem.by_rule for problem in self.problems) else Exit.INVALID
 
     def to_json(self) -> dict[str, Any]:
@@ -113,10 +137,11 @@ class Summary:
             "verified": comparison.equal if self.comparison else None,
             "different": [_problem_json(problem) for problem in comparison.different],
             "extra": [printable(info.key) for info in comparison.extra],
-            "deleted": comparison.deleted,
+            "deleted": self.deleted,
             "unchecked": comparison.unchecked,
             "shortened": self.shortened,
-            "ignored": dict(self.ignored),
+            "ignored": {},  # a member that would be lost is refused
+            "revision": self.revision,
         }
 
 
@@ -160,6 +185,7 @@ class Importer:
         self._requests = Tasks("import")
         self._request_done = asyncio.Event()
         self._fault: BaseException | None = None  # the first exception of a request's task; `run` raises it
+        self._not_atomic: NotAtomic | None = None  # the cluster's refusal of a transaction
 
         self.summary = Summary()
         self._last_write = 0.0  # when a write was last acknowledged
@@ -169,11 +195,26 @@ class Importer:
         """Write all `items`, stopping at a permanent error. On cancellation or an input error, requests in flight may
         finish first; `summary` then has the result.
         """
+        return await self._run(self._read(items))
+
+    async def run_at_once(self, transaction: Transaction) -> Summary:
+        """Like `run`, at one revision. Raises NotAtomic if the cluster does not take this transaction."""
+
+        async def start() -> None:
+            self._start(self._retry(transaction.items, lambda _: self._transact(transaction)))
+
+        self.summary.problems += transaction.skipped
+        await self._run(start())
+        if self._not_atomic is not None:
+            raise self._not_atomic
+        return self.summary
+
+    async def _run(self, start_requests: Awaitable[None]) -> Summary:
         summary = self.summary
         started = time.monotonic()
         self._last_write = started
         try:
-            await self._read(items)
+            await start_requests
             await self._finish(within_s=None)
             if self._fault is not None:
                 raise self._fault
@@ -197,7 +238,7 @@ class Importer:
                 self.summary.problems.append(item)
                 continue
 
-            size = _size(item)
+            size = item.size
             elements = _elements(item)
             while not self._is_finished and not self._fits_in_batch(item.key, size, elements):
                 await self._send()
@@ -263,8 +304,10 @@ class Importer:
         self._batch = []
         self._batch_bytes = 0
         self._batch_elements = 0
+        self._start(self._write(batch))
 
-        request = self._requests.start(self._write(batch), awaited=True)
+    def _start(self, write: Coroutine[Any, Any, None]) -> None:
+        request = self._requests.start(write, awaited=True)
         request.add_done_callback(self._on_request_done)
 
     def _on_request_done(self, request: "asyncio.Task[None]") -> None:
@@ -288,10 +331,11 @@ class Importer:
         to_restore = [item for item in batch if item.part is not None]
 
         async def put(items: list[Item]) -> Sequence[object]:
-            results = await self._put(items)
-            for item, result in zip(items, results, strict=True):
+            results = list(await self._put(items))
+            for position, result in enumerate(results):
                 if isinstance(result, WrongType):
-                    to_restore.append(item)
+                    to_restore.append(items[position])
+                    results[position] = _ANOTHER_WAY
             return results
 
         try:
@@ -302,19 +346,43 @@ class Importer:
 
     async def _put(self, items: list[Item]) -> Sequence[object]:
         """Put strings. An outcome that stays unknown ends the import, because another call would use new names."""
-        # The client retries within this one call, so only a timer can notice a stall.
+        with self._reporting_stall():
+            puts = [Put(item.key, item.value, self._level) for item in items]
+            results = await self._client.batch(puts, timeout_s=self._put_timeout_s)
+
+        for result in results:
+            if isinstance(result, (KvError, LocalError)) and has_unknown_outcome(result):
+                self.summary.fatal = result
+        return results
+
+    async def _transact(self, transaction: Transaction) -> Sequence[object]:
+        """Send a transaction. As in `_put`, an outcome that stays unknown ends the import."""
+        result: object = None
+        try:
+            with self._reporting_stall():
+                done = await self._client.txn(then=transaction.steps, level=self._level, timeout_s=self._put_timeout_s)
+        except (KvError, LocalError) as error:
+            result = error
+            if has_unknown_outcome(error):
+                self.summary.fatal = error
+            elif isinstance(error, (BadRequest, TooLarge, UpgradeIncomplete, WrongType)):
+                # Nodes of 0.20 take fewer steps, the bounds are settings, and a put cannot replace a collection.
+                self._not_atomic = NotAtomic(f"the cluster refused the transaction ({error})")
+                result = _ANOTHER_WAY
+        else:
+            self.summary.revision = done.revision
+            self.summary.deleted = len(transaction.extra)
+        return [result] * len(transaction.items)
+
+    @contextmanager
+    def _reporting_stall(self) -> Iterator[None]:
+        """The client retries within one call, so only a timer can notice a stall."""
         stall = DeadlineExceeded("the cluster does not acknowledge writes")
         report = asyncio.get_running_loop().call_later(_REPORT_STALL_S, self._report_stall, stall)
         try:
-            puts = [Put(item.key, item.value, self._level) for item in items]
-            results = await self._client.batch(puts, timeout_s=self._put_timeout_s)
+            yield
         finally:
             report.cancel()
-
-        for result in results:
-            if isinstance(result, ConnectionLost) or (isinstance(result, KvError) and result.outcome == "unknown"):
-                self.summary.fatal = result
-        return results
 
     async def _retry(self, batch: list[Item], attempt: _Attempt) -> None:
         """Retry until each item is written or permanently refused."""
@@ -357,11 +425,13 @@ class Importer:
         to_retry: list[Item] = []
         written: list[Item] = []
         for item, result in zip(batch, results, strict=True):
+            if result is _ANOTHER_WAY:
+                continue
             if not isinstance(result, (KvError, LocalError)):
                 written.append(item)
-                self._count_losses(item)
-            elif isinstance(result, WrongType):
-                continue  # it is restored instead
+                if item.expires_at_ms is not None and item.ends_key:
+                    self.summary.leased += item.leased
+                    self.summary.shortened += outlives_limit(item.expires_at_ms)
             elif result.exit_code == Exit.INVALID:
                 self._failed.add(item.key)
                 self.summary.problems.append(
@@ -378,22 +448,13 @@ class Importer:
 
         if written:
             count = sum(item.ends_key for item in written)
-            size = sum(map(_size, written))
+            size = sum(item.size for item in written)
             self.summary.longest_pause_s = max(self.summary.longest_pause_s, now - self._last_write)
             self._last_write = now
             self.summary.keys += count
             self.summary.bytes += size
             self._progress.advance(size, count)
         return to_retry
-
-    def _count_losses(self, item: Item) -> None:
-        """Counts what the copy of a written item lacks."""
-        if item.ends_key and item.leased:
-            self.summary.leased += 1
-        if item.ends_key and outlives_limit(item.expires_at_ms):
-            self.summary.shortened += 1
-        for name in item.ignored:
-            self.summary.ignored[name] += 1 if item.ends_key else 0  # a key of several parts counts once
 
     def _report_stall(self, error: KvError | LocalError) -> None:
         """Report each reason for a stall once."""
@@ -434,15 +495,11 @@ def outlives_limit(expires_at_ms: int | None) -> bool:
 
 def _part(item: Item) -> KeyPart:
     """`item` as a part to restore, with its deadline turned into a time to live."""
-    part = item.part or KeyPart(item.key, "string", [item.value])
+    part = item.contents
     if item.expires_at_ms is None:
         return part
     remaining_ms = max(item.expires_at_ms - now_ms(), 1)  # the deadline may have passed while the item waited
     return part._replace(ttl_ms=min(remaining_ms, store_limits.KEY_TTL_MS_MAX))
-
-
-def _size(item: Item) -> int:
-    return len(item.value) if item.part is None else item.part.size
 
 
 def _elements(item: Item) -> int:

@@ -8,6 +8,8 @@ A string without a time to live is `{"key"|"key_base64", "value"|"value_base64"}
     {"Key": text, "Value": base64, "Flags", "LockIndex", ...}                   Consul's HTTP API
     {"db", "key", "ttl", "type", "value", "size"}                               redis-dump
     {"key", "value", "base64", "expiration", "expiration_ttl", "metadata"}      a bulk file of Cloudflare's Workers KV
+
+A record with any other member is refused: it may say that the key expires, was deleted, or belongs elsewhere.
 """
 
 import base64
@@ -26,6 +28,9 @@ from kvstore.model.dumps import KeyPart, part_from_json, whole_number
 ETCD: Final = "etcd"
 CONSUL: Final = "consul"
 OURS: Final = "ndjson"
+FORMATS_HINT: Final = (
+    "--format takes only ndjson, json (flat), env, etcd and consul: convert other files to one of these"
+)
 
 _SURE_CHARS: Final = 8  # shorter text without padding may be valid base64 by chance
 _SHORT_TEXT_BYTES: Final = 64  # up to this length, text is preferred even if base64 is shorter
@@ -36,8 +41,6 @@ _COMMON_MEMBERS: Final = frozenset(
     {"key", "key_base64", "value", "value_base64", "db", "lease", "expires_at_ms", "expiration", *_TTL_MEMBERS}
 )
 _UNIX_SECONDS_BOUNDS: Final = (10**9, 10**11)  # other numbers are more likely a duration, or milliseconds
-_WORD: Final = re.compile("[A-Z]?[a-z][a-z0-9]*|[A-Z0-9]+(?![a-z])")  # of a name in snake_case or camelCase
-_EXPIRY_WORDS: Final = frozenset({"ttl", "expire", "expires", "expiry", "expiration", "expireat", "expiresat"})
 _UNSET: Final = re.compile(r"|[Ff]alse|(0|-1)(\.0+)?")
 # What a store assigns to each write. It is not data, and starts again in the copy.
 _REVISION_MEMBERS: Final = frozenset({"create_revision", "mod_revision", "version", "stamp"})
@@ -48,15 +51,12 @@ _ABSENT: Final = -2
 
 
 class Record(NamedTuple):
-    """A parsed record. `leased`: it would have expired in the source, at an unknown time. `database` is None if it
-    names none. `ignored` has the names of the members that the store has no place for.
-    """
+    """A parsed record. `leased`: it had a lease in the source. `database` is None if it names none."""
 
     part: KeyPart
     expires_at_ms: int | None = None
     leased: bool = False
     database: int | None = None
-    ignored: tuple[str, ...] = ()
 
 
 def now_ms() -> int:
@@ -78,20 +78,15 @@ def parse_record(item: Any, form: str | None = None) -> Record:
         if len(item) == 2 and "value" in item:  # only a key and a value
             return Record(part)
 
-    expires_at_ms = _deadline_ms(item)
-    lease = item.get("lease") or item.get("Session")  # the latter is Consul's
-    has_lease = bool(lease) and str(lease) != "0"
-    ignored = _ignored_members(item, form or format_of(item), typed)
-    for name in ignored:
-        if _changes_meaning(item, name, has_deadline=expires_at_ms is not None):
-            raise ValueError(f'"{name[:64]}" seems to give an expiry or encoding that is unknown: convert or remove it')
+    if unknown := _unknown_members(item, form or format_of(item), typed):
+        raise ValueError(f'the store has no place for the member "{min(unknown)[:64]}": convert or remove it')
 
+    lease = item.get("lease") or item.get("Session")  # the latter is Consul's
     return Record(
         part,
-        expires_at_ms,
-        leased=has_lease and expires_at_ms is None,
+        _deadline_ms(item),
+        leased=bool(lease) and str(lease) != "0",
         database=None if item.get("db") is None else whole_number("db", item["db"]),
-        ignored=ignored,
     )
 
 
@@ -139,8 +134,8 @@ def _is_from_redis_dump(item: dict[str, Any]) -> bool:
     return {"db", "ttl", "type"} <= item.keys()
 
 
-def _ignored_members(item: dict[str, Any], form: str, typed: bool) -> tuple[str, ...]:
-    """The names of the members whose data an import loses."""
+def _unknown_members(item: dict[str, Any], form: str, typed: bool) -> set[str]:
+    """The names of the members whose data an import would lose."""
     names = {name for name in item.keys() - _COMMON_MEMBERS if item[name] is not None}
     if typed:
         names -= {"type", "part", "more"}
@@ -152,26 +147,12 @@ def _ignored_members(item: dict[str, Any], form: str, typed: bool) -> tuple[str,
         names -= _REVISION_MEMBERS
     if _is_from_redis_dump(item):
         names.discard("size")
+        if item["type"] == "none" and str(item["ttl"]) == str(_ABSENT):  # it expired while it was dumped
+            names.discard("type")
     if form == CONSUL:
         unset_flags = {name for name in ("flags", "Flags") if str(item.get(name)) in ("0", "0.0")}
         names -= _CONSUL_MEMBERS | unset_flags
-    return tuple(sorted(names))
-
-
-def _changes_meaning(item: dict[str, Any], name: str, *, has_deadline: bool) -> bool:
-    """Whether an unknown member seems to give the only expiry of its key, or to say that its value is encoded."""
-    if _UNSET.fullmatch(str(item[name])):
-        return False
-
-    value = str(item[name]).lower()
-    words = [word.lower() for word in _WORD.findall(name)]
-    if (name, value) == ("encoding", "base64") and item.get("value_base64") is not None:
-        return False  # that member is decoded anyway
-    if "encoding" in words:  # dumps of Redis also name its internal encodings, which do not matter
-        return value in ("base64", "base64url", "hex", "gzip")
-    if "base64" in words:  # text in such a member is other data
-        return value in ("true", "yes", "1")
-    return not (has_deadline or _EXPIRY_WORDS.isdisjoint(words))
+    return names
 
 
 def is_folder_entry(part: KeyPart) -> bool:
@@ -201,7 +182,8 @@ def encode_line(key: bytes, value: bytes) -> bytes:
 def decode_item(item: Any, form: str | None = None) -> tuple[bytes, bytes]:
     """Key and value of an item in format `form`, or in the detected format. Raises ValueError."""
     if not isinstance(item, dict):
-        raise ValueError(f"{_KINDS.get(type(item), 'text')} where an object with key and value is expected")
+        kind = _KINDS.get(type(item), "text")
+        raise ValueError(f"{kind} where an object with key and value is expected. {FORMATS_HINT}")
 
     form = form or format_of(item)
     if form == ETCD:
@@ -213,7 +195,7 @@ def decode_item(item: Any, form: str | None = None) -> tuple[bytes, bytes]:
 
     if item.keys().isdisjoint({"key", "key_base64", "value", "value_base64"}):
         names = ", ".join(list(item)[:_NAMES_SHOWN_MAX])
-        raise ValueError(f'expected "key" and "value", found {names or "nothing"}')
+        raise ValueError(f'expected "key" and "value", found {names or "nothing"}. {FORMATS_HINT}')
     value = item.get("value")
     if item.get("base64") is True and item.get("value_base64") is None:
         decoded = _decode(value)
@@ -255,20 +237,19 @@ def is_etcd_key_without_value(item: Any) -> bool:
 
 
 def looks_encoded(item: Any) -> bool:
-    """Whether an item with only key and value may come from another program's export: the value is base64 of text, or
-    of anything if the key is base64 of text too.
-    """
+    """Whether an item may come from another program's export: it has only a key, and a value that is valid base64."""
     if not isinstance(item, dict) or item.keys() != {"key", "value"}:
         return False
-    key = item["key"]
-    value = item["value"]
-    return _may_be_encoded_text(value) or (_may_be_encoded_text(key) and _decode(value) is not None)
+    return not isinstance(item["value"], Number) and _decode(item["value"]) is not None
 
 
 def likely_format(items: Sequence[dict[str, Any]]) -> str | None:
     """The likely format of `items`, which all look encoded; None if that may be a coincidence."""
     keys = [item["key"] for item in items]
-    if all(map(_may_be_encoded_text, keys)) and any(map(_is_encoded_text, keys)):
+    encoded_keys = sum(map(_is_encoded_text, keys))
+    if encoded_keys and all(map(_may_be_encoded_text, keys)):
+        return ETCD
+    if encoded_keys > 1 and all(_decode(key) is not None for key in keys):  # some keys are binary
         return ETCD
     encoded_values = sum(_is_encoded_text(item["value"]) for item in items)
     return CONSUL if encoded_values > 1 else None  # Consul encodes only the values
@@ -304,7 +285,8 @@ def plain_value(value: Any) -> bytes:
     if isinstance(value, bool):
         return json.dumps(value).encode()
     if not isinstance(value, str):
-        raise ValueError(f"its value is {_KINDS[type(value)]}; expected a string, a number, true or false")
+        hint = "" if value is None else f". {FORMATS_HINT}"
+        raise ValueError(f"its value is {_KINDS[type(value)]}; expected a string, a number, true or false{hint}")
     return value.encode()
 
 

@@ -32,6 +32,10 @@ def _no_number(word: str) -> str:
     raise ValueError(f"{word} is not a number")
 
 
+class NotJson(InputSyntaxError):
+    """The text is not JSON."""
+
+
 class TooLong(InputSyntaxError):
     """A line exceeds the limit, so the start of the next one is unknown."""
 
@@ -102,11 +106,11 @@ class Scanner:
                 # If the value merely continues in the next piece, no newline follows the error position.
                 if not self._has_line_end(error.pos) and await self._grow_buffer():
                     continue
-                raise InputSyntaxError(
+                raise NotJson(
                     self._line_of(error.pos), f"not JSON: {error.msg}{_hint(self._text, error.pos)}"
                 ) from None
             except (ValueError, RecursionError) as error:
-                raise InputSyntaxError(self.line, f"not JSON: {error}") from None
+                raise NotJson(self.line, f"not JSON: {error}") from None
             self._skip_to(end)
             return value
 

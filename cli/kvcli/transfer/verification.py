@@ -2,45 +2,37 @@
 
 import asyncio
 from collections.abc import Set
-from hashlib import blake2b
-from typing import Any, Final, NamedTuple
+from typing import Final
 
 from kvcli import limits, output
 from kvcli.display.progress import Progress
 from kvcli.transfer.data_files import Problem
-from kvcli.transfer.importer import Comparison, outlives_limit
+from kvcli.transfer.fingerprints import Fingerprint, add_part, same_deadline, stored_fingerprints
+from kvcli.transfer.importer import Comparison, Summary
 from kvcli.transfer.records import now_ms
 from kvcli.transfer.redis_source import RedisSource, ServerState, SourceError
-from kvstore import limits as store_limits
+from kvcli.transfer.transaction import EMPTY_SOURCE, CannotDelete
 from kvstore.client import AsyncClient, KeyInfo, LevelName
 from kvstore.errors import BadRequest, Forbidden, LocalError
-from kvstore.model.dumps import KeyPart, StreamGroup, StreamPending, database_of
-from kvstore.model.primitives import successor
+from kvstore.model.dumps import database_of
 from kvstore.model.settings import database_bytes_max, eviction_setting_name
 
 _MISSING: Final = "it is missing in the copy"
 _FIELD_TTLS: Final = "its fields have lost their times to live"
 
 
-class CannotDelete(LocalError):
-    """It is unknown which keys only the copy has."""
+class OnlyOneShard(LocalError):
+    """The server has only a part of the keys."""
 
     exit_code = 7
 
 
-class _Fingerprint(NamedTuple):
-    digest: int
-    expires_at_ms: int | None
-
-
-async def check_source(redis: RedisSource, *, verify: bool, delete_extra: bool) -> None:
+async def check_source(redis: RedisSource, *, verify: bool, delete_extra: bool, shard: bool) -> None:
     """Says what the server holds that is not copied, and refuses one that does not suit these options."""
     state = await redis.state()
     if delete_extra and (state is None or state.is_cluster_node):
         reason = "refuses INFO, and may be" if state is None else "is"
-        raise CannotDelete(
-            f"the server {reason} one node of a Redis Cluster: --delete-extra would delete the keys of the others"
-        )
+        raise CannotDelete(f"the server {reason} one node of a Redis Cluster, and lacks the keys of the others")
     if state is None:
         return
 
@@ -48,8 +40,11 @@ async def check_source(redis: RedisSource, *, verify: bool, delete_extra: bool) 
         _require_link(state)
     elif state.is_link_down:
         output.warn(_describe_stale(state))
-    if state.is_cluster_node:
-        output.message("this is one node of a Redis Cluster: import from each of its masters")
+    if state.is_cluster_node and not shard:
+        raise OnlyOneShard(
+            "the server is one node of a Redis Cluster, and has only a part of its keys. "
+            "Import from each of its masters, with --shard."
+        )
     if others := ", ".join(state.other_databases):
         output.message(f"copying database {redis.database}; the server also has keys in {others}")
 
@@ -69,7 +64,7 @@ async def compare(client: AsyncClient, redis: RedisSource, failed: Set[str], pro
     Both sides are read again, so writes to Redis during the copy are found, too. Keys that expire meanwhile are not
     compared, nor those whose `where` is in `failed`. Raises SourceError if a replica has lost its link by then.
     """
-    originals: dict[bytes, _Fingerprint] = {}
+    originals: dict[bytes, Fingerprint] = {}
     result = Comparison()
     async for source_key in redis.keys():
         if source_key.where in failed:
@@ -77,8 +72,9 @@ async def compare(client: AsyncClient, redis: RedisSource, failed: Set[str], pro
         if isinstance(source_key, Problem):
             result.different.append(source_key)
         else:
-            originals[source_key.part.key] = _Fingerprint(_digest(source_key.part, offset=0), source_key.expires_at_ms)
+            add_part(originals, source_key.part, source_key.expires_at_ms)
             progress.advance()
+    result.source_keys = len(originals)
 
     state = await redis.state()
     result.unchecked += redis.unchecked
@@ -89,7 +85,7 @@ async def compare(client: AsyncClient, redis: RedisSource, failed: Set[str], pro
         result.unchecked.append(f"the server is a replica, and may lag behind its master {state.master}")
 
     reported = failed | {problem.where for problem in result.different}
-    copies = await _copies(client, originals.keys())
+    copies = await stored_fingerprints(client, originals.keys())
     _compare_keys(result, redis, originals, copies, reported)
     result.causes = await _causes(client, redis, result.different)
 
@@ -97,7 +93,7 @@ async def compare(client: AsyncClient, redis: RedisSource, failed: Set[str], pro
         result.unchecked.append("other keys of the copy may belong to the other nodes of the Redis Cluster")
         return result
     try:
-        result.extra = await _extra_keys(client, redis, originals.keys(), reported)
+        result.extra = await extra_keys(client, redis, originals.keys(), reported)
     except (Forbidden, BadRequest) as error:
         result.listing_error = error
         reason = error if isinstance(error, Forbidden) else "that needs nodes of version 0.12"
@@ -108,8 +104,8 @@ async def compare(client: AsyncClient, redis: RedisSource, failed: Set[str], pro
 def _compare_keys(
     result: Comparison,
     redis: RedisSource,
-    originals: dict[bytes, _Fingerprint],
-    copies: dict[bytes, _Fingerprint],
+    originals: dict[bytes, Fingerprint],
+    copies: dict[bytes, Fingerprint],
     reported: Set[str],
 ) -> None:
     """Counts each key as equal or different in `result`. `reported` are the origins that have a problem already."""
@@ -127,7 +123,7 @@ def _compare_keys(
             reason = _FIELD_TTLS
         elif original.digest != copy.digest:
             reason = "its contents differ"
-        elif not _same_deadline(expires_at_ms, copy.expires_at_ms, redis.started_ms):
+        elif not same_deadline(expires_at_ms, copy.expires_at_ms, redis.started_ms):
             reason = "its time to live differs"
         else:
             result.equal += 1
@@ -166,7 +162,7 @@ async def _eviction_bound(client: AsyncClient, database: int) -> int:
     return int(values.get(database_bytes_max(database), 0))
 
 
-async def _extra_keys(
+async def extra_keys(
     client: AsyncClient, redis: RedisSource, originals: Set[bytes], reported: Set[str]
 ) -> list[KeyInfo]:
     """The keys that only the copy has, except those that FLUSHDB spares."""
@@ -183,59 +179,19 @@ async def _extra_keys(
 
 
 async def delete_extra_keys(
-    client: AsyncClient, comparison: Comparison, level: LevelName, in_flight: int, progress: Progress
+    client: AsyncClient, summary: Summary, level: LevelName, in_flight: int, progress: Progress
 ) -> None:
-    """Deletes the keys that only the copy has, one by one: a range could include a lock that was taken since."""
+    """Deletes the keys that only the copy has, one by one: a range could include a lock that was taken since.
+
+    Raises CannotDelete if the source was empty, or has been emptied during the copy.
+    """
+    comparison = summary.comparison
+    assert comparison is not None
+    if not comparison.source_keys:
+        raise CannotDelete(EMPTY_SOURCE)
+
     while batch := comparison.extra[-in_flight:]:
         await asyncio.gather(*(client.delete_keys(key=info.key, level=level) for info in batch))
         del comparison.extra[-in_flight:]
-        comparison.deleted += len(batch)
+        summary.deleted += len(batch)
         progress.advance(units=len(batch))
-
-
-async def _copies(client: AsyncClient, keys: Set[bytes]) -> dict[bytes, _Fingerprint]:
-    """The fingerprints of those of `keys` that the store has."""
-    copies: dict[bytes, _Fingerprint] = {}
-    if not keys:
-        return copies
-
-    offset = 0  # the number of elements in the earlier parts of the current key
-    async for part in client.dump(start=min(keys), end=successor(max(keys))):
-        if part.key not in keys:
-            continue
-        if part.part == 0:  # the next key begins
-            copies[part.key] = _Fingerprint(digest=0, expires_at_ms=part.ttl_ms and now_ms() + part.ttl_ms)
-            offset = 0
-        digest, expires_at_ms = copies[part.key]
-        copies[part.key] = _Fingerprint(digest + _digest(part, offset), expires_at_ms)
-        offset += len(part.elements)
-    return copies
-
-
-def _digest(part: KeyPart, offset: int) -> int:
-    """A sum over the elements, so that neither the division into parts nor, except in a list, their order matters."""
-    digest = _hash(part.type) if part.part == 0 else 0
-    for index, element in enumerate(part.elements, offset):
-        digest += _hash((index, element) if part.type == "list" else _comparable(element))
-    return digest
-
-
-def _comparable(element: Any) -> Any:
-    """`element` without the fields that Redis and the store derive differently."""
-    if isinstance(element, StreamPending):
-        return element._replace(delivered_ms=0)
-    if isinstance(element, StreamGroup):
-        return element._replace(read=0)
-    return element
-
-
-def _hash(value: Any) -> int:
-    return int.from_bytes(blake2b(repr(value).encode(), digest_size=16).digest(), "little")
-
-
-def _same_deadline(original_ms: int | None, copy_ms: int | None, started_ms: int) -> bool:
-    if original_ms is None or copy_ms is None:
-        return original_ms is None and copy_ms is None
-    if outlives_limit(original_ms):  # the copy got the longest time to live when it was written
-        return copy_ms + limits.IMPORT_DEADLINE_EARLY_MS_MAX >= started_ms + store_limits.KEY_TTL_MS_MAX
-    return -limits.IMPORT_DEADLINE_EARLY_MS_MAX <= copy_ms - original_ms <= limits.IMPORT_DEADLINE_LATE_MS_MAX

@@ -212,9 +212,9 @@ def _reraise_as_backup_errors(disk: Disk, path: str, vault: Vault) -> Iterator[N
         raise NewerFormat(path, newer.offset, newer.problem, _NEWER_VERSION_ADVICE) from newer
     except CorruptData as error:
         with closing(disk.open(path)) as file:
-            foreign = foreign_files.recognize(file.pread(foreign_files.HEAD_BYTES, 0), path)
-        if foreign:
-            raise CorruptData(path, 0, "no kvstore header", f"It is {foreign.kind}. {foreign.advice}") from error
+            kind = foreign_files.kind_of(file.pread(foreign_files.HEAD_BYTES, 0))
+        if kind:
+            raise CorruptData(path, 0, "no kvstore header", f"It is {kind}. {foreign_files.ADVICE}.") from error
         raise CorruptData(path, error.offset, error.problem, _CORRUPT_BACKUP_ADVICE) from error
     except CorruptSnapshot as error:
         first_frame = next(read_snapshot(disk, path, vault), b"")

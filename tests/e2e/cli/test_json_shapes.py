@@ -74,6 +74,7 @@ def test_json_documents_have_the_documented_fields(
 
     Path("data").write_text('{"key":"c","value":"3"}\n')
     kv("import data")
+    kv("import data --dry-run", path="import --dry-run")
     kv("du")
 
     lease = kv("lease grant 30").single["id"]

@@ -16,6 +16,7 @@ until kv put app/color red; do sleep 0.2; done
 FILL_AND_BACK_UP_SCRIPT = """
 seq 1 1500 | sed 's/.*/limit&=&/' | kv import --format env --prefix app/ -
 kv snapshot save nightly.kvsnap
+kv put app/code 4711 --ttl 1h
 before=$(date -Ins)
 """
 DELETE_COMMAND = "kv delete --prefix app/ --yes"
@@ -49,8 +50,9 @@ def test_deleted_keys_are_restored_from_the_history_and_from_a_backup(tmp_path):
 
     deleted, restored, deleted_again, restored_again = run_commands(steps, tmp_path, PATIENCE_S)
 
-    for output in (deleted, deleted_again):
-        assert "1501 keys removed" in output.replace("1,501", "1501")
+    assert "1502 keys removed" in deleted.replace(",", "")
+    assert "1501 keys removed" in deleted_again.replace(",", "")
+    assert "key 'app/code': it had a lease" in restored
     assert restored.endswith("\n1501\n")
     assert restored_again.endswith("\n1501\n")
 

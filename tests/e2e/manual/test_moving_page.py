@@ -26,7 +26,8 @@ until kv put ready yes; do sleep 0.2; done
 
 @pytest.mark.long
 def test_data_of_each_system_is_imported(tmp_path: Path) -> None:
-    imports = [block.text.replace("old:6379", "127.0.0.1:6379") for block in blocks("docs/guides/moving.md")]
+    from_servers = blocks("docs/guides/moving.md")[:3]  # tests/integration/cli/test_backup_file_advice.py has the rest
+    imports = [block.text.replace("old:6379", "127.0.0.1:6379") for block in from_servers]
     *_, strings, jobs = run_commands([SET_UP_SCRIPT, *imports, "kv get '' --prefix", "kv get __db1__:jobs"], tmp_path)
     assert "shop/host\tdb1.internal\nweb/color\tgreen\nweb/motd\thello\n" in strings
     assert jobs.endswith("resize\nmail\n")

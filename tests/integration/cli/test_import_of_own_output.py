@@ -90,7 +90,7 @@ async def source(tmp_path, monkeypatch, capfdbinary):
     ids=lambda value: value if isinstance(value, str) else f"{len(value)} keys",
 )
 async def test_output_is_imported_unchanged(source, line, keys):
-    assert await source.imported(await source.output_of(line)) == (Exit.OK, keys)
+    assert await source.imported(await source.output_of(line)) == (Exit.OK if keys else Exit.ABSENT, keys)
 
 
 @pytest.mark.parametrize(
@@ -136,11 +136,12 @@ async def test_list_of_one_revision_with_a_missing_page_is_refused(source, numbe
     assert await source.imported(b"".join(pages[number] for number in numbers)) == (Exit.INVALID, {})
 
 
-@pytest.mark.parametrize(
-    ("level", "numbers", "warnings"), [("quorum", [3], 1), ("one", [0, 2, 3], 1), ("one", [0, 1, 2, 3], 0)], ids=str
-)
-async def test_list_that_may_have_a_missing_page_gets_a_warning(source, capfdbinary, level, numbers, warnings):
+@pytest.mark.parametrize(("level", "numbers"), [("quorum", [3]), ("one", [0, 2, 3])], ids=str)
+async def test_list_that_is_shorter_than_its_count_needs_jq(source, capfdbinary, level, numbers):
     pages = await source.pages_of(f"/v1/kv?prefix=app/&limit=1&level={level}")
-    exit_code, keys = await source.imported(b"".join(pages[number] for number in numbers))
+    assert await source.imported(b"".join(pages[number] for number in numbers)) == (Exit.INVALID, {})
+    assert b"'jq .records'" in capfdbinary.readouterr().err
+
+    records = "".join(json.dumps(json.loads(pages[number])["records"]) for number in numbers)
+    exit_code, keys = await source.imported(records.encode())
     assert (exit_code, len(keys)) == (Exit.OK, len(numbers))
-    assert capfdbinary.readouterr().err.count(b"a page may be missing") == warnings

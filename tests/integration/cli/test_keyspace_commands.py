@@ -435,7 +435,7 @@ async def test_every_reply_of_pttl_is_a_valid_ttl_ms(kv, store: MemoryStore, con
 async def test_bulk_file_of_cloudflare_is_decoded_and_keeps_its_expiries(kv, store: MemoryStore) -> None:
     in_two_hours = int(time.time()) + 7_200
     records = [
-        {"key": "cf/image", "value": "/wA=", "base64": True, "metadata": {"width": 1}},
+        {"key": "cf/image", "value": "/wA=", "base64": True, "metadata": None},
         {"key": "cf/text", "value": "aGk=", "base64": False, "expiration": None},
         {"key": "cf/ttl", "value": "x", "expiration_ttl": 3_600},
         {"key": "cf/deadline", "value": "aGk=", "value_base64": None, "base64": True, "expiration": in_two_hours},
@@ -447,7 +447,7 @@ async def test_bulk_file_of_cloudflare_is_decoded_and_keeps_its_expiries(kv, sto
 
     summary = json.loads((await kv("import file -o json")).out)
 
-    assert (summary["expired"], summary["ignored"]) == (1, {"metadata": 1})
+    assert summary["expired"] == 1
     hours = {key: ttl for (key, _), (_, ttl) in typed_values(store, b"cf/").items()}
     assert hours == {b"image": None, b"text": None, b"ttl": 1, b"deadline": 2, b"both": 1, b"unset": None}
     values = [store.machine.get(key).value for key in (b"cf/image", b"cf/text", b"cf/deadline")]
@@ -471,10 +471,19 @@ async def test_bulk_file_of_cloudflare_is_decoded_and_keeps_its_expiries(kv, sto
         {"encoding": "base64"},
         {"encoding": "base64", "value_base64": None},
         {"base64": "yes"},
+        {"pttl": 5_000},
+        {"deleted": True},
+        {"namespace": "shop"},
+        {"metadata": {"width": 1}},
+        {"version": 3},
+        {"flags": 42},
+        {"expires_at": "2030-01-01", "ttl": 3_600},
+        {"throttle": 5, "type": "list", "value": ["x"]},
+        {"type": "none", "db": 0, "ttl": -1},
     ],
     ids=json.dumps,
 )
-async def test_file_is_refused_if_it_has_an_unknown_encoding_or_expiry(kv, store: MemoryStore, members: dict) -> None:
+async def test_file_is_refused_if_a_member_would_be_lost(kv, store: MemoryStore, members: dict) -> None:
     write_lines({"key": "new/first", "value": "x"}, {"key": "new/second", "value": "aGk=", **members})
 
     refusal = await kv("import file", code=Exit.INVALID)
@@ -486,44 +495,70 @@ async def test_file_is_refused_if_it_has_an_unknown_encoding_or_expiry(kv, store
 @pytest.mark.parametrize(
     ("members", "hours"),
     [
-        ({"ttl": 3_600, "expires_at": "2030-01-01"}, 1),
         ({"ttl": 3_600, "expiration_ttl": 3_600}, 1),
         ({"ttl": -1, "expiration": -1}, None),
         ({"ttl": 0, "expiration_ttl": 3_600}, 1),
-        ({"expired": "no"}, None),
-        ({"expires": 0.0}, None),
-        ({"expires": -1.0}, None),
-        ({"expires": "false"}, None),
         ({"expiration_ttl": ""}, None),
         ({"expiration_ttl": False}, None),
         ({"expiration": "0.00"}, None),
-        ({"icon_base64": "aGk="}, None),
-        ({"value": None, "value_base64": "eA==", "encoding": "base64"}, None),
-        ({"value": None, "value_base64": "eA==", "encoding": "BASE64"}, None),
     ],
     ids=json.dumps,
 )
 async def test_record_whose_expiry_is_clear_is_imported(kv, store: MemoryStore, members: dict, hours) -> None:
-    record = {"key": "new/key", "value": "x", **members}
-    write_lines({name: value for name, value in record.items() if value is not None})
+    write_lines({"key": "new/key", "value": "x", **members})
 
     await kv("import file")
 
     assert [ttl for _, ttl in typed_values(store, b"new/").values()] == [hours]
 
 
-async def test_members_that_are_not_stored_get_a_warning(kv) -> None:
-    write_lines(
-        {"key": "a", "flags": 42, "value": "eA=="},
-        {"key": "b", "flags": 0, "value": "eA=="},
-        {"key": "c", "value": "x", "version": 3, "throttle": 5, "TTL": 0, "encoding": "embstr"},
-        {"key": "d", "type": "list", "value": ["x"] * 1_001, "throttle": 5},
-        json.loads((await kv("get plain -o json")).out),
-    )
+@pytest.mark.parametrize(
+    "leased",
+    [
+        {"key": "bGVhc2Vk", "value": "MQ==", "create_revision": 2, "mod_revision": 2, "lease": 7},
+        {"Key": "leased", "Value": "MQ==", "Flags": 0, "Session": "adf4238a"},
+    ],
+    ids=["etcd", "Consul"],
+)
+async def test_key_that_had_a_lease_is_refused_skipped_or_given_a_ttl(kv, store: MemoryStore, leased: dict) -> None:
+    write_lines({"key": "plain", "value": "1"}, leased)
+    plain = {(b"plain", "string"): (b"1", None)}
 
-    out, err = await kv("import file -o json")
-    assert json.loads(out)["ignored"] == {"flags": 1, "version": 1, "throttle": 2, "TTL": 1, "encoding": 1}
-    assert err.count("warning: ignored the member 'flags' of 1 key") == 1
+    refusal = await kv("import file --prefix a/", code=Exit.INVALID)
+    assert ("--skip-leased" in refusal.err, "--ttl" in refusal.err, typed_values(store, b"a/")) == (True, True, {})
+
+    await kv("import file --prefix b/ --skip-leased")
+    assert typed_values(store, b"b/") == plain
+
+    assert "1 of them had a lease" in (await kv("import file --prefix c/ --ttl 2h")).err
+    assert typed_values(store, b"c/") == plain | {(b"leased", "string"): (b"1", 2)}
+
+
+async def test_listing_with_a_held_lock_is_refused_and_other_leased_keys_expire(kv, store: MemoryStore) -> None:
+    lease = apply(store, commands.grant(HOUR_MS)).revision
+    for key in (b"app/nightly/%016x" % lease, b"app/code"):
+        apply(store, commands.put(key, b"x", None, None, lease))
+
+    Path("file").write_text((await kv("get app/ --prefix -o json")).out)
+    assert "key 'app/nightly/" in (await kv("import file --prefix a/", code=Exit.INVALID)).err
+
+    Path("file").write_text((await kv("get app/code -o json")).out)
+    await kv("import file --prefix a/ --ttl 5h")
+    await kv("import file --prefix b/ --skip-leased")
+    assert (typed_values(store, b"a/"), typed_values(store, b"b/")) == ({(b"app/code", "string"): (b"x", 1)}, {})
+
+
+async def test_dry_run_compares_all_types_and_deadlines(kv, store: MemoryStore) -> None:
+    fill(store, KeyPart(b"long", "list", [b"%d" % number for number in range(2_500)]))
+    await kv("export file")
+    assert "0 to add, 0 to change, 0 to delete, 8 unchanged" in (await kv("import file --dry-run")).err
+
+    await kv("delete tags --all-types")
+    await kv("put session ada")
+    run(store, steps.Remove((b"ranking",), steps.SORTED_SET, (b"ada",)))
+    before = typed_values(store)
+    assert (await kv("import file --dry-run")).out == "add\ttags\nchange\tranking\nchange\tsession\n"
+    assert typed_values(store) == before
 
 
 ETCD_RECORD = {"key": base64.b64encode(b"/config/7").decode(), "value": "MQ==", "create_revision": 2, "mod_revision": 2}
@@ -580,20 +615,21 @@ async def test_counts_of_a_stream_beyond_64_bits_are_capped_in_replies_and_expor
 
 
 @pytest.mark.parametrize(
-    ("head", "command"),
+    ("head", "kind"),
     [
-        pytest.param(b"REDIS0010\xfa\tredis-ver\x067.0.15\xfa\x08aof-base\xc0\x00", "--dbfilename file", id="rdb"),
-        pytest.param(b"VALKEY080\xfa\nvalkey-ver", "valkey-server", id="valkey"),
-        pytest.param(b"REDIS0010\xfa\x08aof-base\xc0\x01", "--appendonly yes", id="aof base"),
-        pytest.param(b"#TS:1700000000\r\n*2\r\n$6\r\nSELECT\r\n", "--appendonly yes", id="aof"),
-        pytest.param(b"file appendonly.aof.1.base.rdb seq 1 type b\n", "--appendonly yes", id="aof manifest"),
-        pytest.param(bytes(16) + b"\xed\xda\x0c\xed", "snapshot restore ", id="etcd"),
+        pytest.param(b"REDIS0010\xfa\tredis-ver\x067.0.15\xfa\x08aof-base\xc0\x00", "RDB file", id="rdb"),
+        pytest.param(b"VALKEY080\xfa\nvalkey-ver", "RDB file", id="valkey"),
+        pytest.param(b"REDIS0010\xfa\x08aof-base\xc0\x01", "append-only file", id="aof base"),
+        pytest.param(b"#TS:1700000000\r\n*2\r\n$6\r\nSELECT\r\n", "append-only file", id="aof"),
+        pytest.param(b"file appendonly.aof.1.base.rdb seq 1 type b\n", "append-only file", id="aof manifest"),
+        pytest.param(bytes(16) + b"\xed\xda\x0c\xed", "snapshot of etcd", id="etcd"),
     ],
 )
-async def test_data_files_of_other_stores_are_recognized(kv, head: bytes, command: str) -> None:
+async def test_data_files_of_other_stores_are_recognized(kv, head: bytes, kind: str) -> None:
     Path("file").write_bytes(head)
     for line in ("import file", "snapshot verify file", "snapshot restore file --data-dir new"):
-        assert command in (await kv(line, code=Exit.INVALID)).err
+        _, err = await kv(line, code=Exit.INVALID)
+        assert (kind in err, "'Backup files' in docs/guides/moving.md" in err, "--port" in err) == (True, True, False)
 
 
 @pytest.mark.parametrize(
@@ -714,21 +750,36 @@ async def test_keys_that_only_the_copy_has_are_reported_or_deleted(kv, store: Me
     assert "verified" not in err
 
     before = typed_values(store)
+    planned = json.loads((await kv(f"import redis://{redis}/1 --delete-extra --dry-run -o json")).out)
+    assert (len(planned["deleted"]), planned["unchanged"], typed_values(store)) == (3, 5, before)
+
     assert "verified: 5 keys" in (await kv(f"import redis://{redis}/1 --delete-extra --in-flight 2")).err
     deleted = {key for key, _ in before.keys() - typed_values(store).keys()}
     assert deleted == {b"__db1__:queue", b"__db1__:session", b"__db1__:events"}
 
 
 async def test_deleting_extra_keys_spares_what_flushdb_spares(kv, store: MemoryStore, redis: str) -> None:
-    spared = [b"__protected__/config/", b"config/a", b"fleet/a", b"__db2__:a"]
-    fill(store, *(KeyPart(key, "string", [b""]) for key in [*spared, b"stale"]))
-    apply(store, commands.put(b"lock", b"", None, None, apply(store, commands.grant(10_000)).revision))
+    spared = [b"__protected__/app/config/", b"app/config/a", b"apple", b"__db2__:app/a"]
+    fill(store, *(KeyPart(key, "string", [b""]) for key in [*spared, b"app/stale"]))
+    apply(store, commands.put(b"app/lock", b"", None, None, apply(store, commands.grant(10_000)).revision))
 
-    await kv(f"import redis://{redis}/1 --database 0 --prefix part/ --delete-extra")
-    assert store.machine.get(b"stale")
+    await kv(f"import redis://{redis}/1 --database 0 --prefix app/ --delete-extra")
+    assert [key for key in [*spared, b"app/lock", b"app/stale"] if not store.machine.get(key)] == [b"app/stale"]
 
-    await kv(f"import redis://{redis}/1 --database 0 --delete-extra")
-    assert [key for key in [*spared, b"lock", b"stale"] if not store.machine.get(key)] == [b"stale"]
+
+@pytest.mark.parametrize("options", ["", "--dry-run"])
+async def test_empty_redis_database_deletes_nothing(kv, store: MemoryStore, redis: str, options: str) -> None:
+    fill(store, KeyPart(b"__db2__:a", "string", [b"1"]))
+
+    await kv(f"import redis://{redis}/2 {options}", code=Exit.ABSENT)
+    assert "no keys" in (await kv(f"import redis://{redis}/2 --delete-extra {options}", code=Exit.INVALID)).err
+    assert store.machine.get(b"__db2__:a")
+
+
+async def test_one_node_of_a_redis_cluster_needs_an_option(kv, store: MemoryStore, redis: str, monkeypatch) -> None:
+    replace_reply(monkeypatch, b"INFO", lambda: b"cluster_enabled:1\r\n")
+    assert "with --shard" in (await kv(f"import redis://{redis}/1", code=Exit.INVALID)).err
+    assert not typed_values(store, b"__db1__:")
 
 
 @pytest.mark.parametrize(
@@ -737,7 +788,7 @@ async def test_deleting_extra_keys_spares_what_flushdb_spares(kv, store: MemoryS
 async def test_nothing_is_deleted_if_the_source_may_be_one_shard(kv, redis: str, info, monkeypatch) -> None:
     replace_reply(monkeypatch, b"INFO", lambda: info)
     assert "Redis Cluster" in (await kv(f"import redis://{redis}/1 --delete-extra", code=Exit.INVALID)).err
-    assert "8 keys are equal to the originals, but" in (await kv(f"import redis://{redis}/1")).err
+    assert "8 keys are equal to the originals, but" in (await kv(f"import redis://{redis}/1 --shard")).err
 
 
 @pytest.mark.parametrize("redis", ["redis-server"], indirect=True)

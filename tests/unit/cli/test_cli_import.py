@@ -8,12 +8,12 @@ from unittest import mock
 import pytest
 
 from kvcli import limits as cli_limits
-from kvcli.commands.import_ import _validate
 from kvcli.display.progress import Progress
 from kvcli.exit_codes import Exit
 from kvcli.transfer import importer as importer_module
 from kvcli.transfer.data_files import Item, Problem
 from kvcli.transfer.importer import Importer, Summary
+from kvcli.transfer.read_ahead import _validate
 from kvstore import limits
 from kvstore.client import Put, WriteResult
 from kvstore.errors import (
@@ -280,6 +280,6 @@ async def test_validation_yields_to_the_event_loop_once_per_thousand_keys() -> N
         for _ in range(2_500):
             yield SimpleNamespace(ends_key=True, part=None)
 
-    with mock.patch("kvcli.commands.import_.asyncio", sleep=mock.AsyncMock()) as patched:
+    with mock.patch("kvcli.transfer.read_ahead.asyncio", sleep=mock.AsyncMock()) as patched:
         assert await _validate(keys()) == (2_500, [])
     assert patched.sleep.await_count == 2

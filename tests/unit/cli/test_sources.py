@@ -11,12 +11,14 @@ import re
 import shutil
 import subprocess
 from collections.abc import Callable
+from itertools import starmap
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from kvcli import limits as cli_limits
+from kvcli.commands.import_ import import_
 from kvcli.transfer.data_files import Item, Problem, Renaming, Tree, from_file, pieces
 from kvcli.transfer.records import decode_item, encode_line
 from kvstore import limits
@@ -331,17 +333,71 @@ async def test_keys_are_renamed() -> None:
     assert keys == {b"copy/" + key.removeprefix(b"shop/"): value for key, value in KEYS.items()}
 
 
-async def test_leased_keys_are_marked_or_skipped() -> None:
-    leased = {"key": "YQ==", "value": "MQ==", "create_revision": 2, "mod_revision": 2, "version": 1, "lease": 7}
-    data = json.dumps({"header": {}, "kvs": [leased, leased | {"key": "Yg==", "lease": 0}], "count": 2}).encode()
+@pytest.mark.parametrize(
+    "odd", [b"limits:\n\tretries: 3\n", b"retries: 3\r\n", b"\x30\x82\x01\xb3\xff"], ids=["tab", "CR", "binary"]
+)
+@pytest.mark.parametrize("count", [1, 100])
+async def test_values_that_are_no_plain_text_do_not_hide_that_a_file_is_base64(odd: bytes, count: int) -> None:
+    values = [odd] * count + [b"db.example.org", b"hello there"]
+    data = json.dumps([{"key": f"k{number}", "value": b64(value)} for number, value in enumerate(values)])
 
-    found = [item async for item in from_file(io.BytesIO(data), "f")]
-    assert [(item.key, item.leased) for item in found if isinstance(item, Item)] == [(b"a", True), (b"b", False)]
+    keys, (problem,) = await read(data)
+    assert (keys, "use --format consul" in problem) == ({}, True)
+    assert list((await read(data, "consul"))[0].values()) == values
 
-    skipped, item = [item async for item in from_file(io.BytesIO(data), "f", skip_leased=True)]
-    assert isinstance(skipped, Problem)
-    assert skipped.by_rule
-    assert isinstance(item, Item)
+
+async def test_binary_key_does_not_hide_that_keys_are_base64() -> None:
+    _, (problem,) = await read(ndjson([{"key": b64(key), "value": "/w=="} for key in (b"\xff", *KEYS)]))
+    assert "use --format etcd" in problem
+
+
+async def test_own_export_of_random_secrets_is_not_taken_for_base64() -> None:
+    rng = random.Random(1)
+    secrets = {b"k%d" % number: b64(rng.randbytes(rng.choice((1, 6, 32)))).encode() for number in range(2_000)}
+    assert await read(b"".join(starmap(encode_line, secrets.items()))) == (secrets, [])
+
+
+@pytest.mark.parametrize(
+    "data", ["key,value\ncolor,red\n", "color: red\n", "[db]\nhost=a\n", "a=1\n[db]\n", '{"db": {"host": "a"}}', "[1]"]
+)
+async def test_refusal_of_another_format_lists_those_that_are_read(data: str) -> None:
+    _, (problem,) = await read(data)
+    (form_option,) = (option for option in import_.params if option.name == "form")
+    assert all(word in problem for word in ("--format", *form_option.type.choices))
+
+
+async def test_java_properties_are_refused_by_their_name() -> None:
+    (problem,) = [item async for item in from_file(io.BytesIO(b"color = #ff8800\n"), "shop.PROPERTIES")]
+    assert (problem.by_rule, "--format env" in problem.reason) == (False, True)
+
+    (item,) = [item async for item in from_file(io.BytesIO(b"color = red\n"), "shop.properties", "env")]
+    assert item.value == b"red"
+
+
+async def test_export_of_several_variables_in_one_line_is_refused() -> None:
+    _, (problem,) = await read("export A=1 B=2\n")
+    assert "several variables" in problem
+    assert await read("export A='1 B=2'\nexport C=3 # D=4\nE=5 F=6\n") == (
+        {b"A": b"1 B=2", b"C": b"3", b"E": b"5 F=6"},
+        [],
+    )
+
+
+async def test_unknown_member_beside_a_list_is_refused() -> None:
+    _, (problem,) = await read(json.dumps({"namespace": "shop", "records": KV_EXPORT}))
+    assert '"namespace"' in problem
+
+
+@pytest.mark.parametrize("database", [None, 1])
+@pytest.mark.parametrize(("key", "value", "is_skipped"), [("app/", "", True), ("app/", "x", False), ("app", "", False)])
+async def test_key_without_a_name_is_skipped_only_if_it_is_an_empty_folder(key, value, is_skipped, database) -> None:
+    source = io.BytesIO(ndjson([{"key": key, "flags": 0, "value": b64(value.encode())}]).encode())
+    (problem,) = [item async for item in from_file(source, "f", renaming=Renaming(key.encode()), database=database)]
+    assert problem.by_rule == is_skipped
+
+
+async def test_folder_entry_that_an_earlier_release_exported_is_skipped() -> None:
+    assert await read(ndjson([{"key": "", "value": ""}, *KV_EXPORT])) == (KEYS, ["f:1: an empty folder entry"])
 
 
 async def test_values_above_the_limit_are_named_or_skipped() -> None:

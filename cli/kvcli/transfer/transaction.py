@@ -1,0 +1,100 @@
+"""A short source of plain strings as one transaction, so that readers see all of its keys change or none."""
+
+from collections.abc import Sequence, Set
+from typing import Final, NamedTuple
+
+from kvcli.display.typed_keys import other_types
+from kvcli.output import printable
+from kvcli.transfer.data_files import Item, Problem
+from kvcli.transfer.read_ahead import Source
+from kvstore import limits
+from kvstore.client import AsyncClient, txn
+from kvstore.errors import LocalError
+from kvstore.model.dumps import database_of
+
+EMPTY_SOURCE: Final = "the source has no keys, so all would be deleted"
+_TOO_LARGE: Final = (
+    f"one transaction takes at most {limits.LARGE_TXN_OPS_MAX:,} keys and {limits.TXN_BODY_BYTES_MAX >> 20} MiB"
+)
+
+
+class NotAtomic(Exception):
+    """The import cannot be one transaction, for this reason. Nothing has been written."""
+
+
+class CannotDelete(LocalError):
+    """--delete-extra is refused."""
+
+    exit_code = 7
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"--delete-extra is refused: {reason}")
+
+
+class Transaction(NamedTuple):
+    """Puts `items`, and deletes the keys `extra`. `skipped` are the records that are left out deliberately."""
+
+    items: list[Item]
+    skipped: list[Problem]
+    extra: Sequence[bytes] = ()
+
+    @property
+    def steps(self) -> list[txn.Step]:
+        """Its steps, for the client."""
+        return [*(txn.Put(item.key, item.value) for item in self.items), *map(txn.Delete, self.extra)]
+
+
+def transaction_of(source: Source) -> Transaction:
+    """The transaction that writes `source`. Raises NotAtomic."""
+    if source.whole is None:
+        raise NotAtomic(_TOO_LARGE)
+
+    items = [item for item in source.whole if isinstance(item, Item)]
+    if any(item.part is not None for item in items):
+        raise NotAtomic("a transaction holds only strings that do not expire")
+
+    last_by_key = {item.key: item for item in items}  # a transaction may change a key only once
+    skipped = [item for item in source.whole if isinstance(item, Problem)]
+    return _checked(Transaction(list(last_by_key.values()), skipped))
+
+
+async def deleting_extra_keys(client: AsyncClient, transaction: Transaction, prefix: bytes) -> Transaction:
+    """`transaction`, which also deletes the other keys with `prefix`. Raises CannotDelete, NotAtomic."""
+    if not transaction.items:
+        raise CannotDelete(EMPTY_SOURCE)
+    if not all(item.key.startswith(prefix) for item in transaction.items):
+        raise CannotDelete("the source has keys of another database; name it with --database")
+    if others := other_types(await client.count_keys(prefix, level="quorum")):
+        raise CannotDelete(f"'{printable(prefix, 200)}' holds {others}, and a transaction deletes only strings")
+
+    present = {item.key for item in transaction.items} | {problem.key for problem in transaction.skipped}
+    return _checked(transaction._replace(extra=await _extra_keys(client, prefix, present)))
+
+
+async def _extra_keys(client: AsyncClient, prefix: bytes, present: Set[bytes]) -> list[bytes]:
+    """The keys with `prefix` that are not `present`, except those of granted leases. Raises NotAtomic."""
+    extra = []
+    leased = set()
+    async for info in client.list_keys(prefix, level="quorum"):
+        if info.key in present:
+            continue
+        if info.lease:
+            leased.add(info.key)
+        else:
+            extra.append(info.key)
+        if len(extra) > limits.LARGE_TXN_OPS_MAX:
+            raise NotAtomic(_TOO_LARGE)
+
+    # A put with a time to live makes a lease too. Only the list of what FLUSHDB deletes tells it from a granted one,
+    # and only in database 0, outside protected prefixes. Elsewhere all leased keys stay.
+    if leased and database_of(prefix) == 0:
+        flushed = client.list_keys(prefix, level="quorum", skip_protected=True)
+        extra += [info.key async for info in flushed if info.key in leased]
+    return extra
+
+
+def _checked(transaction: Transaction) -> Transaction:
+    steps = transaction.steps
+    if len(steps) > limits.LARGE_TXN_OPS_MAX or len(txn.body((), steps, ())) > limits.TXN_BODY_BYTES_MAX:
+        raise NotAtomic(_TOO_LARGE)
+    return transaction

@@ -1,0 +1,162 @@
+"""`kv import` of a file of settings: one revision, `--delete-extra`, `--dry-run`, and where one transaction ends."""
+
+import json
+from pathlib import Path
+from unittest.mock import call
+
+import pytest
+
+from kvcli.exit_codes import Exit
+from kvstore import limits
+from kvstore.client import KeyPart
+from tests.support.table_store import TableStore
+
+STEPS_MAX = limits.TXN_OPS_MAX
+MIRROR = "kv import app.env --prefix app/ --delete-extra"
+
+
+@pytest.fixture
+def store(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with TableStore() as store:
+        yield store
+
+
+def variables(count, value="v"):
+    return "".join(f"K{number}={value}\n" for number in range(count))
+
+
+def revision(store):
+    return store.cluster.node(store.leader).machine.revision
+
+
+def imported(store, text, is_piped, options=""):
+    if is_piped:
+        return store.run(f"kv import - {options} <<< {text}")
+    Path("file").write_text(text)
+    return store.run(f"kv import file {options}")
+
+
+@pytest.mark.parametrize("is_piped", [False, True], ids=["file", "pipe"])
+@pytest.mark.parametrize("count", [2, limits.TXN_OPS_MAX, STEPS_MAX])
+def test_strings_are_written_at_one_revision(store, count, is_piped):
+    done = imported(store, variables(count), is_piped)
+
+    assert (done.exit_code, len(store.keys()), revision(store)) == (Exit.OK, count, 1)
+    assert done.messages.endswith(", all at revision 1\n")
+
+
+def test_last_of_two_assignments_counts(store):
+    summary = json.loads(store.run("kv import - -o json <<< A=1\nB=1\nA=2\n").output)
+    assert (store.values(), summary["revision"]) == ({"A": b"2", "B": b"1"}, 1)
+
+
+@pytest.mark.parametrize("is_piped", [False, True], ids=["file", "pipe"])
+@pytest.mark.parametrize(
+    ("text", "keys", "reason"),
+    [
+        pytest.param(variables(limits.LARGE_TXN_OPS_MAX + 1), 1_025, "at most 1,024 keys", id="many"),
+        pytest.param(variables(3, "\x01" * 300_000), 3, "4 MiB", id="large as JSON"),
+        pytest.param('{"key": "a", "value": "1"}\n{"key": "b", "value": "1", "ttl": 60}', 2, "expire", id="expiring"),
+    ],
+)
+def test_other_sources_are_written_key_by_key_and_say_why(store, text, keys, reason, is_piped):
+    done = imported(store, text, is_piped)
+
+    assert (done.exit_code, len(store.keys())) == (Exit.OK, keys)
+    assert reason in done.messages.partition("not at one revision: ")[2]
+
+
+@pytest.mark.parametrize(
+    ("count", "is_piped", "written"),
+    [(1_024, True, 0), (1_030, False, 0), (1_030, True, 1_030)],
+    ids=["short pipe", "long file", "long pipe"],
+)
+def test_error_stops_the_import_before_it_writes_unless_a_pipe_is_long(store, count, is_piped, written):
+    records = [json.dumps({"key": f"k{number}", "value": "v"}) for number in range(count)]
+    text = "\n".join([*records, '{"key": "bad", "value": "v", "deleted": true}', '{"key": "after", "value": "v"}'])
+
+    done = imported(store, text, is_piped)
+
+    assert (done.exit_code, len(store.keys())) == (Exit.INVALID, written)
+    assert f":{count + 1}: key 'bad'" in done.messages
+    assert ("the rest was not read\nkv: imported 1,030 keys" if written else "nothing was imported") in done.messages
+
+
+@pytest.mark.parametrize("options", ["", "--dry-run", "--strip-prefix absent/"])
+def test_empty_source_is_a_failure(store, options):
+    text = "A=1" if "absent" in options else ""
+    assert store.run(f"kv import - {options} <<< {text}").exit_code == Exit.ABSENT
+
+
+def test_prefix_becomes_equal_to_the_file_except_for_granted_leases(store):
+    store.run("kv import - <<< app/HOST=a\napp/SAME=s\napp/OLD=1\napple=1\n__protected__/app/safe/=\napp/safe/a=1")
+    store.run(call.put("app/code", "1", ttl=600))
+    store.run(call.put("app/lock", "1", lease=store.run(call.grant(600))))
+    Path("app.env").write_text("HOST=secret\nSAME=s\nUSER=secret\n")
+    before = revision(store)
+
+    planned = store.run(f"{MIRROR} --dry-run")
+    assert planned.output == "add\tapp/USER\nchange\tapp/HOST\ndelete\tapp/OLD\ndelete\tapp/code\ndelete\tapp/safe/a\n"
+    assert (planned.exit_code, "secret" in planned.messages, revision(store)) == (Exit.OK, False, before)
+
+    assert "deleted 3 keys" in store.run(MIRROR).messages
+    assert store.keys() == ["__protected__/app/safe/", "app/HOST", "app/SAME", "app/USER", "app/lock", "apple"]
+    assert revision(store) == before + 1
+
+
+def test_lock_in_another_database_is_spared(store):
+    store.run(call.put("__db1__:app/lock", "1", lease=store.run(call.grant(600))))
+    store.run(call.put("__db1__:app/OLD", "1"))
+
+    store.run("kv import - --database 1 --prefix app/ --delete-extra <<< NEW=1")
+
+    assert store.keys() == ["__db1__:app/NEW", "__db1__:app/lock"]
+
+
+def test_skipped_records_count_as_present(store):
+    store.run("kv import - --prefix app/ <<< leased=old\nlarge=old\nextra=old")
+    records = [
+        {"key": "new", "value": "new"},
+        {"key": "leased", "value": "new", "lease": 7},
+        {"key": "large", "value": "x" * (limits.VALUE_BYTES_MAX + 1)},
+    ]
+
+    store.run(f"kv import - --prefix app/ --delete-extra --skip-leased --skip-too-large <<< {json.dumps(records)}")
+
+    assert store.values() == {"app/large": b"old", "app/leased": b"old", "app/new": b"new"}
+
+
+@pytest.mark.parametrize("options", ["", "--dry-run"])
+@pytest.mark.parametrize(
+    ("text", "has_list", "reason"),
+    [
+        pytest.param("# nothing", False, "no keys", id="empty"),
+        pytest.param("A=1", True, "holds 1 collection", id="other types"),
+        pytest.param(variables(limits.LARGE_TXN_OPS_MAX), False, "at most 1,024", id="too many with the deletes"),
+        pytest.param('{"key": "a", "value": "1", "ttl": 60}', False, "do not expire", id="expiring"),
+        pytest.param('{"key": "a", "value": "1", "db": 1}', False, "--database", id="another database"),
+    ],
+)
+def test_delete_extra_is_refused_if_it_cannot_be_one_transaction(store, text, has_list, reason, options):
+    store.run(call.put("app/OLD", "1"))
+    if has_list:
+        store.run(call.restore([KeyPart(b"app/queue", "list", [b"x"])]))
+    Path("app.env").write_text(text)
+    before = revision(store)
+
+    done = store.run(f"{MIRROR} {options}")
+
+    assert (done.exit_code, revision(store)) == (Exit.INVALID, before)
+    assert reason in done.messages
+
+
+def test_transaction_that_the_cluster_refuses_is_split_unless_it_deletes(store):
+    assert store.run("kv settings set changes_max 100").exit_code == Exit.OK
+    Path("app.env").write_text(variables(101))
+
+    assert (store.run(MIRROR).exit_code, store.keys()) == (Exit.INVALID, [])
+
+    done = store.run("kv import app.env")
+    assert (done.exit_code, len(store.keys())) == (Exit.OK, 101)
+    assert "not at one revision: the cluster refused" in done.messages
