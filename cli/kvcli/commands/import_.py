@@ -55,26 +55,26 @@ class _Source(click.Path):
     "--tree", metavar="DIR", type=click.Path(exists=True, file_okay=False), help="Import the files below DIR instead."
 )
 @click.option("--format", "form", type=Choice(_FORMS), help="Format of FILE. [default: detected]")
-@click.option("--strip-prefix", metavar="P", default="", help="Import only keys with prefix P, and remove it.")
+@click.option("--strip-prefix", metavar="P", default="", help="Only keys with prefix P, and remove it.")
 @click.option("--prefix", metavar="P", default="", help="Prepend P to every key.")
 @click.option(
     "--database",
     type=click.IntRange(0, store_limits.REDIS_DATABASES - 1),
     metavar="N",
-    help="Write to this Redis database. [default: that of the URL or record]",
+    help="Write to this Redis database. [default: the source's]",
 )
-@click.option("--no-verify", is_flag=True, help="Do not compare the copy with the Redis server.")
-@click.option("--shard", is_flag=True, help="Accept one node of a Redis Cluster, with its part of the keys.")
-@click.option("--delete-extra", is_flag=True, help="Delete the keys below --prefix that the source lacks.")
-@click.option("--dry-run", is_flag=True, help="List the keys that would be added, changed and deleted.")
-@click.option("--include", metavar="GLOB", multiple=True, help="With --tree: only matching names or relative paths.")
+@click.option("--no-verify", is_flag=True, help="Do not compare the copy with Redis.")
+@click.option("--shard", is_flag=True, help="Accept one node of a Redis Cluster.")
+@click.option("--delete-extra", is_flag=True, help="Delete the other keys below --prefix.")
+@click.option("--dry-run", is_flag=True, help="Only list the keys that would change.")
+@click.option("--include", metavar="GLOB", multiple=True, help="With --tree: only matching names or paths.")
 @click.option("--skip-too-large", is_flag=True, help="Skip values above the size limit.")
 @click.option("--skip-leased", is_flag=True, help="Skip keys that had a lease.")
 @click.option(
     "--ttl",
     type=Seconds(store_limits.LEASE_TTL_MS_MIN / 1000, store_limits.KEY_TTL_MS_MAX / 1000),
     metavar="SECONDS",
-    help="The time to live of keys that had a lease, but name no deadline.",
+    help="Expiry for keys that had a lease.",
 )
 @click.option("--level", type=Choice(["quorum", "all"]), default="quorum", show_default=True, help="Consistency level.")
 @click.option(
@@ -114,22 +114,19 @@ def import_(
     give_up: float,
 ) -> int:
     """Import keys from FILE (- is standard input): an export of kv, etcdctl, consul or redis-dump, a JSON object, or
-    NAME=VALUE lines. Keys whose deadline has passed are skipped. A file with an error changes nothing.
+    NAME=VALUE lines. An error changes nothing, except in a long pipe, which is written up to it.
 
-    Up to 1,024 strings that do not expire, and 4 MiB, are written at one revision. Then --delete-extra makes the prefix
-    equal to the file, except for keys of granted leases, such as held locks. Other sources are written key by key. A
-    longer pipe is written as it arrives, up to its first error.
+    Up to 1,024 strings that do not expire, and 4 MiB, are written at one revision; only then does --delete-extra work
+    for a file. It spares keys of granted leases, such as held locks. Other sources are written key by key.
 
     If FILE is redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE] (or valkey://; rediss:// for TLS), copy all types with
-    their times to live, and then compare both sides. Keys that only the copy has are listed, except those that FLUSHDB
-    spares. REDISCLI_AUTH may hold the password.
+    their times to live, and then compare both sides. REDISCLI_AUTH may hold the password.
 
     With --tree, every file below DIR becomes a key named by its relative path. Symbolic links are skipped and listed,
     except those of a mounted ConfigMap.
 
-    Failed writes and writes with unknown outcome are retried, so no other client should write these keys meanwhile. A
-    summary goes to standard error (-o json: standard output), also after Ctrl-C. Exit code 0 if everything was written
-    or deliberately skipped, 1 if the source is empty, 7 if keys could not be imported or differ.
+    Writes are retried, so no other client should write these keys meanwhile. A summary follows, also after Ctrl-C. Exit
+    code 1 if the source is empty, 7 if keys are not imported or differ.
     """
     if (file is None) == (tree is None):  # both or neither
         raise click.UsageError("Give either a FILE (- for standard input) or --tree DIR.")

@@ -217,8 +217,7 @@ EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
         # -- data
         "import": (
             ("kv import data.ndjson", "or: --tree DIR"),
-            ("kv import app.env --prefix app/ --delete-extra", "app/ becomes equal to the file"),
-            ("etcdctl get --prefix '' -w json | kv import --skip-leased -", "or: consul kv export"),
+            ("kv import - --prefix app/ --delete-extra < .env", "app/ becomes equal"),
             ("kv import redis://old:6379/1", "all types, verified"),
         ),
         "du": (("kv du", ""), ("kv du --database 1 --depth 2", "a Redis database in more detail")),

@@ -366,7 +366,7 @@ class Importer:
             if has_unknown_outcome(error):
                 self.summary.fatal = error
             elif isinstance(error, (BadRequest, TooLarge, UpgradeIncomplete, WrongType)):
-                # Nodes of 0.20 take fewer steps, the bounds are settings, and a put cannot replace a collection.
+                # Nodes of 0.20 take fewer steps, and a put cannot replace a collection.
                 self._not_atomic = NotAtomic(f"the cluster refused the transaction ({error})")
                 result = _ANOTHER_WAY
         else:

@@ -307,7 +307,7 @@ async def test_import_names_its_invalid_lines(kv: Kv, store: MemoryStore) -> Non
     done = await kv("import", "-", stdin=b'{"key":"a","value":"1"}\nnonsense\n{"key":"b","value":"2"}\n')
     assert done.code == Exit.INVALID
     assert "not imported: -:2: not JSON" in done.err
-    assert list(store.records) == [b"a", b"b"]
+    assert not store.records
 
 
 @pytest.fixture

@@ -12,13 +12,13 @@ def kv(kv_store, monkeypatch, capfdbinary):
     return Kv([kv_store.endpoint], monkeypatch, capfdbinary)
 
 
-def test_import_restores_one_key_and_warns_if_the_read_failed(kv):
+def test_import_restores_one_key_and_fails_if_the_read_failed(kv):
     kv("put", "other", "v")
     for value in ("red", "blue"):
         kv("put", "color", value)
 
-    kv("import", "-", stdin=kv("get", "color", "--revision", "1", "-o", "json", code=1))
-    assert b"warning: nothing was imported" in kv.output[-1]
+    kv("import", "-", stdin=kv("get", "color", "--revision", "1", "-o", "json", code=1), code=1)
+    assert b"nothing was imported" in kv.output[-1]
     assert kv("get", "color") == "blue"
 
     kv("import", "-", stdin=kv("get", "color", "--revision", "2", "-o", "json"))

@@ -30,9 +30,16 @@ ROWS = {
         (call.put_json("a", 2), PUT_A),
     ],
     "DELETE /v1/kv/{key}": [(call.delete("a"), PUT_A)],
-    "POST /v1/batch": [(call.batch([Put("a", "2")]), PUT_A), ("kv import - <<< a=2", PUT_A)],
+    "POST /v1/batch": [
+        (call.batch([Put("a", "2")]), PUT_A),
+        ('kv import - <<< [{"key": "a", "value": "2"}, {"key": "b", "value": "2", "ttl": 600}]', PUT_A),
+    ],
     "DELETE /v1/kv": [(call.delete_range(prefix="k/"), PUT_K)],
-    "POST /v1/txn": [(call.txn(then=txn.Delete("a")), PUT_A), (call.increment("new"), call.delete("new"))],
+    "POST /v1/txn": [
+        (call.txn(then=txn.Delete("a")), PUT_A),
+        (call.increment("new"), call.delete("new")),
+        ("kv import - <<< a=2", PUT_A),
+    ],
     "DELETE /v1/keys": [
         (call.delete_keys("k/"), PUT_K),
         (call.delete_keys("empty/"), call.put("empty/1", "later")),

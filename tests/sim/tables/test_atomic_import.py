@@ -152,11 +152,10 @@ def test_delete_extra_is_refused_if_it_cannot_be_one_transaction(store, text, ha
 
 
 def test_transaction_that_the_cluster_refuses_is_split_unless_it_deletes(store):
-    assert store.run("kv settings set changes_max 100").exit_code == Exit.OK
-    Path("app.env").write_text(variables(101))
+    Path("app.env").write_text(variables(129))
 
     assert (store.run(MIRROR).exit_code, store.keys()) == (Exit.INVALID, [])
 
     done = store.run("kv import app.env")
-    assert (done.exit_code, len(store.keys())) == (Exit.OK, 101)
+    assert (done.exit_code, len(store.keys())) == (Exit.OK, 129)
     assert "not at one revision: the cluster refused" in done.messages

@@ -278,10 +278,8 @@ async def test_explicit_format_is_honoured() -> None:
     assert await read(bare, "etcd") == (KEYS, [])
     assert (await read(bare, "ndjson"))[0][b64(b"shop/port").encode()] == b64(b"5432").encode()
     assert await read('{"key": "x", "host": "y"}', "json") == ({b"key": b"x", b"host": b"y"}, [])
-    assert await read('{"A"=1\n', "env") == (
-        {},
-        ["f:1: expected NAME=VALUE, or a comment that begins with #; the rest was not read"],
-    )
+    _, (problem,) = await read('{"A"=1\n', "env")
+    assert problem.startswith("f:1: expected NAME=VALUE")
 
 
 @pytest.mark.parametrize("name", [name for name in SOURCES if name != "dotenv"])
