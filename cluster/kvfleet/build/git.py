@@ -36,9 +36,9 @@ async def unignored_files(folder: Path) -> list[str]:
     return await _list_files(folder, "--cached", "--others")
 
 
-async def untracked_files(folder: Path) -> list[str]:
-    """Those of the `unignored_files` that were never added."""
-    return await _list_files(folder, "--others")
+async def tracked_files(folder: Path) -> list[str]:
+    """Those of the `unignored_files` that have been added."""
+    return await _list_files(folder, "--cached")
 
 
 async def _list_files(folder: Path, *kinds: str) -> list[str]:

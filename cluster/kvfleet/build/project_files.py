@@ -17,19 +17,20 @@ from kvstore.util import secret_files
 # Never shipped: secrets, and what belongs to one machine. Without git, also what it would usually ignore.
 _NEVER_SHIPPED_PATTERNS: Final = (".env", ".env.*", ".envrc", ".git", ".venv", "__pycache__")
 _GENERATED_PATTERNS: Final = ("node_modules", "*.egg-info", ".*_cache", ".tox", ".hg", "*.sqlite3")
+_NAMES_SHOWN_MAX: Final = 20
 # setuptools adds these to the next wheel, although their sources may have been deleted since.
 _STALE_BUILD_OUTPUT: Final = re.compile(r"build/(lib|lib\..*|bdist\..*|temp\..*|scripts-.*)/|(.*/)?[^/]*\.egg-info/")
 
 
-async def shipped_files(folder: Path) -> list[str]:
+async def shipped_files(folder: Path, *, tracked_only: bool = False) -> list[str]:
     """The files of a project that a release ships, relative to `folder`. In a git repository, these are the files that
-    git does not ignore. Raises CannotInstall.
+    git does not ignore, or with `tracked_only` those that it tracks. Raises CannotInstall.
     """
     if await git.work_tree_root(folder) is None:
         return _list_files(folder, _NEVER_SHIPPED_PATTERNS + _GENERATED_PATTERNS)
 
     names = []
-    for name in await git.unignored_files(folder):
+    for name in await (git.tracked_files if tracked_only else git.unignored_files)(folder):
         path = folder / name
         if _is_never_shipped(name):
             continue
@@ -38,7 +39,8 @@ async def shipped_files(folder: Path) -> list[str]:
         if path.is_file():
             names.append(name)
         elif path.is_dir() and not folder.is_relative_to(path.resolve()):  # a submodule, or a link to a folder
-            names += [f"{name}/{inner_name}" for inner_name in await shipped_files(path.resolve())]
+            inner_names = await shipped_files(path.resolve(), tracked_only=tracked_only)
+            names += [f"{name}/{inner_name}" for inner_name in inner_names]
     return names
 
 
@@ -47,18 +49,20 @@ def is_secret(path: Path, root: Path) -> bool:
     return path.suffix == ".kvsnap" or secret_files.is_secret(path, root)
 
 
-async def untracked(folder: Path, names: Iterable[str]) -> list[str]:
-    """Those of the files `names` that git does not track. Outside a repository, that is all of them, and a folder
-    stands for its files.
+async def refuse_untracked(folder: Path, names: Iterable[str]) -> None:
+    """Raises CannotInstall if the repository does not track one of the files `names`. Such a file was never reviewed,
+    and is often a secret or an export that lies in the folder by accident.
     """
-    if await git.work_tree_root(folder) is None:
-        # "src/app.py" gives "src/".
-        return sorted({"".join(name.partition("/")[:2]) for name in names})
+    untracked = sorted(set(names).difference(await shipped_files(folder, tracked_only=True)))
+    if not untracked:
+        return
 
-    untracked_paths = set(await git.untracked_files(folder))
-    # git lists a nested repository as a single path.
-    return sorted(
-        name for name in names if name in untracked_paths or untracked_paths.intersection(map(str, Path(name).parents))
+    shown = ", ".join(map(repr, untracked[:_NAMES_SHOWN_MAX]))
+    if len(untracked) > _NAMES_SHOWN_MAX:
+        shown += f" and {len(untracked) - _NAMES_SHOWN_MAX:,} more"
+    raise CannotInstall(
+        f"git does not track {shown}, and every user who may deploy can read a release's files: "
+        "leave them out with .gitignore, or ship them with 'git add' or --include"
     )
 
 

@@ -28,7 +28,7 @@ class Code(NamedTuple):
     `bundle`: describes the archive of the project's files, if there is one.
     `archive`: the bytes of that archive; empty if the store already has them.
     `lock_file`: the file that the package versions come from, "" for none.
-    `untracked`: what the archive has although git does not track it.
+    `untracked`: the archive's top-level files and folders, if the project is not in a git repository.
     `withheld`: the secrets that were left out although git does not ignore them.
     """
 
@@ -59,7 +59,7 @@ async def build(source: str, python: str = "", *, groups: Sequence[str] = (), in
     """Build the code of a release from a folder, git URL or wheel. Raises CannotInstall, OSError.
 
     `python`: the Python version; by default the one that the project asks for. `groups`: dependency groups to install
-        in addition to the main dependencies. `include`: patterns of files to ship although git ignores them.
+        in addition to the main dependencies. `include`: patterns of files to ship although git does not track them.
     """
     with TemporaryDirectory(prefix="kv-deploy-") as temporary:
         scratch = Path(temporary).resolve()
@@ -92,7 +92,12 @@ async def _build_from_project(
     included = project_files.included_files(folder, include)
     paths = {*await project_files.shipped_files(folder), *included}
     withheld = {path for path in paths if project_files.is_secret(folder / path, folder)}
-    untracked = await project_files.untracked(folder, paths - withheld)
+    untracked = []
+    if await git.work_tree_root(folder) is None:
+        untracked = sorted({"".join(path.partition("/")[:2]) for path in paths - withheld})  # "src/app.py" gives "src/"
+    else:
+        await project_files.refuse_untracked(folder, paths - withheld - set(included))
+
     files = {f"{FILES_DIR}/{path}": folder / path for path in sorted(paths - withheld)}
     if not files:
         raise CannotInstall(f"{folder} has no files, or git ignores all of them")

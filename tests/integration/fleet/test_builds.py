@@ -112,6 +112,7 @@ async def test_build_is_clean_and_leaves_the_folder_untouched(tmp_path, index, r
     folder = write(tmp_path / "shop", package(".", "shop") | files)
     if repository:
         git(folder, "init")
+        git(folder, "add", ".")
     before = sorted(folder.rglob("*"))
 
     bundle = zipfile.ZipFile(io.BytesIO((await projects.build(str(folder), include=["src/*.js"])).archive))

@@ -62,11 +62,37 @@ def test_secrets_are_in_no_release_and_no_build(project, commands, tmp_path):
     assert files == PUBLIC
 
 
-def test_deploy_names_untracked_files_and_an_unmarked_password(project, kv):
+DEPLOY = ("deploy", "shop", "--from", ".", "--command", "python main.py", "--detach")
+
+
+def test_deploy_refuses_untracked_files_until_they_are_added_ignored_or_included(project, kv):
     git(project, "init")
     git(project, "add", ".")
-    write(project, {"database-url": "", "old/password": "", "old/client.toml": ""})
+    write(project, {"prod.env": "", "new.py": "", "old/password": "", "old/client.toml": ""})
 
-    kv("deploy", "shop", "--from", ".", "--command", "python main.py", "--detach")
-    assert b"who may deploy: database-url, old/client.toml\n" in kv.output[-1]
+    kv(*DEPLOY, code=4)
+    assert b"git does not track 'new.py', 'old/client.toml', 'prod.env', and" in kv.output[-1]
+    assert kv("get", "fleet/", "--prefix") == ""
+
+    git(project, "add", "new.py")
+    write(project, {".gitignore": (project / ".gitignore").read_text() + "\nprod.env\n"})
+    kv(*DEPLOY, "--include", "old/client.toml")
     assert b"secrets are not shipped: old/password." in kv.output[-1]
+    assert b"does not track" not in kv.output[-1]
+
+
+def test_deploy_refuses_untracked_files_of_a_submodule(project, kv):
+    library = write(project / "library", {"code.py": ""})
+    for command in (["init"], ["add", "."], ["commit", "-m", "first"]):
+        git(library, *command)
+    git(project, "init")
+    git(project, "add", ".")
+    write(library, {"prod.env": ""})
+
+    kv(*DEPLOY, code=4)
+    assert b"git does not track 'library/prod.env', and" in kv.output[-1]
+
+
+def test_outside_a_repository_deploy_names_what_it_ships(project, kv):
+    kv(*DEPLOY)
+    assert b"who may deploy: .gitignore, client.toml, main.py, requirements.txt, tls/\n" in kv.output[-1]

@@ -186,6 +186,7 @@ async def test_python_version_file_is_found_in_a_parent_and_checked_against_the_
         await projects.build(str(folder))
 
     git(folder, "init")  # a file outside the repository is not the project's
+    git(folder, "add", ".")
     assert (await projects.build(str(folder))).python == "3.13"
 
     with pytest.raises(CannotInstall, match="--python 3.13"):
@@ -195,6 +196,7 @@ async def test_python_version_file_is_found_in_a_parent_and_checked_against_the_
 async def test_include_ships_ignored_files_but_no_secrets(tmp_path: Path) -> None:
     folder = write(tmp_path, {".gitignore": "dist", "dist/js/app.js": "", "dist/.env": "", "dist/index.html": ""})
     git(folder, "init")
+    git(folder, "add", ".")
 
     code = await projects.build(str(folder), include=["dist"])
     assert archived_names(code) == ["app/.gitignore", "app/dist/index.html", "app/dist/js/app.js"]
@@ -237,11 +239,11 @@ async def test_repository_is_shipped_at_its_git_ref_without_ignored_files(tmp_pa
         git(folder, *command)
 
     write(folder, {"web/second.py": ""})
+    git(folder, "add", ".")
     dirty = await projects.build(str(folder))
     assert archived_names(dirty) == ["app/.gitignore", "app/web/first.py", "app/web/second.py"]
     assert dirty.bundle.label.endswith("+dirty")
 
-    git(folder, "add", ".")
     git(folder, "commit", "-m", "second")
     tagged = await projects.build(f"git+{folder.as_uri()}@v1#subdirectory=web")
     assert (archived_names(tagged), f"{tagged.bundle.label}+dirty") == (["app/first.py"], dirty.bundle.label)
