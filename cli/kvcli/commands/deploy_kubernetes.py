@@ -58,8 +58,11 @@ def apply(
     """Deploy a service of FILE, or the release that the store has of it, and wait until it is complete. Secrets stay as
     they were unless --secrets is given. If it fails, the last complete release is applied again and the exit code is 4.
     """
-    name, workload, variables = _source(name, path, image, secrets)
+    name, workload, variables, missing = _source(name, path, image, secrets)
     releases = _releases(name, **cluster_options)
+    if missing and variables is None:
+        missing -= releases.kept_secrets()
+    _refuse_missing_secrets(missing)
     return _follow(releases, name, releases.deploy(workload, variables), detach)
 
 
@@ -113,7 +116,9 @@ def manifest(name: str | None, path: str | None, image: str | None, secrets: str
     from kvfleet.kubernetes.kubectl import as_list
     from kvfleet.kubernetes.manifest import render_objects, render_secret
 
-    name, workload, variables = _source(name, path, image, secrets)
+    name, workload, variables, missing = _source(name, path, image, secrets)
+    _refuse_missing_secrets(missing)
+
     objects = []
     if variables:
         secret = render_secret(name, variables)
@@ -132,22 +137,34 @@ def _releases(name: str, context: str | None, namespace: str | None) -> "Release
 
 def _source(
     name: str | None, path: str | None, image: str | None, secrets: str | None
-) -> "tuple[str, Workload, dict[str, str] | None]":
-    """The service's name, its workload, and its secrets if they are given."""
-    from kvfleet.kubernetes.manifest import unmapped_fields
+) -> "tuple[str, Workload, dict[str, str] | None, set[str]]":
+    """The service's name, its workload, its secrets if they are given, and the other secrets that it has in the
+    store.
+    """
+    from kvfleet.kubernetes.manifest import refuse_unsafe_fields, unmapped_fields
     from kvstore.util import env_files
 
     variables = None if secrets is None else env_files.read(Path(secrets))
+    stored_secrets: set[str] = set()
     if path is not None:
         name, workload = _from_file(path, name, image)
     elif name is not None:
-        workload = run_with_client(lambda client: _from_store(client, name, image, variables or {}))
+        workload, stored_secrets = run_with_client(lambda client: _from_store(client, name, image))
     else:
         raise click.UsageError("name a deployed service, or give a file with -f")
 
+    refuse_unsafe_fields(name, workload.spec)
     if fields := unmapped_fields(workload.spec):
         output.message(f"[service.{name}]: no counterpart in Kubernetes for {', '.join(map(repr, fields))}")
-    return name, workload, variables
+    return name, workload, variables, stored_secrets.difference(variables or ())
+
+
+def _refuse_missing_secrets(names: set[str]) -> None:
+    if names:
+        raise click.UsageError(
+            f"secrets and files cannot be copied from the store, and {', '.join(sorted(names))} would be missing: "
+            "give all of them with --secrets"
+        )
 
 
 def _from_file(path: str, name: str | None, image: str | None) -> "tuple[str, Workload]":
@@ -173,8 +190,8 @@ def _from_file(path: str, name: str | None, image: str | None) -> "tuple[str, Wo
     return name, Workload(spec, python, requirements)
 
 
-async def _from_store(client: "AsyncClient", name: str, image: str | None, secrets: dict[str, str]) -> "Workload":
-    """The release that serves, with its locked versions and its plain settings."""
+async def _from_store(client: "AsyncClient", name: str, image: str | None) -> "tuple[Workload, set[str]]":
+    """The release that serves, with its locked versions and its plain settings; and the names of its secrets."""
     import msgspec
 
     from kvfleet.build.environments import PYTHON
@@ -209,12 +226,10 @@ async def _from_store(client: "AsyncClient", name: str, image: str | None, secre
     configuration = await configurations_table(client).get(config_key) if release.config else None
     values = {} if configuration is None else configuration.row.values
     plain = {setting: value.value for setting, value in values.items() if not (value.encrypted or value.file)}
-    if not_copied := sorted(values.keys() - plain.keys() - secrets.keys()):
-        output.message(f"secrets and files are not copied from the store: give {', '.join(not_copied)} with --secrets")
 
     spec = with_scaling_range(release.spec, service)
     spec = msgspec.structs.replace(spec, replicas=replicas, env=spec.env | plain, image=image or spec.image)
-    return Workload(spec, release.python or PYTHON, release.requirements)
+    return Workload(spec, release.python or PYTHON, release.requirements), values.keys() - plain.keys()
 
 
 def _follow(releases: "Releases", name: str, release: "Release", detach: bool) -> int:

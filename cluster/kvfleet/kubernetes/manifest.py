@@ -51,10 +51,17 @@ _CONTAINER_SECURITY_CONTEXT: Final = {"allowPrivilegeEscalation": False, "capabi
 
 _SUPPORTED_FIELDS: Final = frozenset(
     {"command", "image", "package", "python", "env", "port", "health", "check"}
-    | {"replicas", "strategy", "memory_mib", "stop_s", "drain_s", "labels"}
+    | {"replicas", "strategy", "memory_mib", "stop_s", "drain_s", "labels", "single"}
 )
 _SUPPORTED_STRATEGY_FIELDS: Final = frozenset(
     {"strategy_type", "max_surge", "max_unavailable", "min_ready_s", "deadline_s"}
+)
+# Fields without an equivalent that neither protect nor change data. Any other is refused, so also one added later.
+_HARMLESS_FIELDS: Final = frozenset(
+    {"log_mib", "log_files", "open_files", "ports", "tags", "weight", "metadata", "check.ttl_s"}
+    | {"balance", "errors_max", "timeout_s", "strategy.share", "strategy.watch_s"}
+    | {"scaling", "scaling.response_time_threshold_ms", "callers", "callers_dry_run"}  # in a dry run, or a threshold
+    | {"user", "route"}  # the pods get less: an unprivileged user, and no Ingress
 )
 
 
@@ -120,6 +127,7 @@ def unmapped_fields(spec: ServiceSpec) -> list[str]:
     # These fields have an equivalent only under a condition.
     is_mapped = {
         "directory": spec.image,
+        "build": spec.image,  # the image has been built
         "user": _user_id(spec),
         "callers": restricted,
         "route": not restricted,
@@ -138,6 +146,15 @@ def unmapped_fields(spec: ServiceSpec) -> list[str]:
     if (policy := _active_scaling_policy(spec)) is not None and policy.response_time_threshold_ms:
         fields.append("scaling.response_time_threshold_ms")
     return fields
+
+
+def refuse_unsafe_fields(name: str, spec: ServiceSpec) -> None:
+    """Raises BadRequest if one of the `unmapped_fields` protects or changes data."""
+    if unsafe := [field for field in unmapped_fields(spec) if field not in _HARMLESS_FIELDS]:
+        raise BadRequest(
+            f"[service.{name}]: Kubernetes would run the service without {', '.join(map(repr, unsafe))}: "
+            "arrange that in the cluster, and give a table without it with -f"
+        )
 
 
 def _validate_workload(name: str, workload: Workload) -> None:
@@ -218,6 +235,11 @@ def _render_pod_spec(name: str, workload: Workload, settings: Object | None, req
         pod["terminationGracePeriodSeconds"] = math.ceil(spec.drain_s + spec.stop_s)
     if spec.labels:
         pod["nodeSelector"] = spec.labels
+    if spec.single:
+        # Recreate orders only rollouts: an evicted pod is replaced while it still runs. All nodes have the same
+        # operating system, so this rule holds the new pod back until the old one is gone.
+        rule = {"labelSelector": {"matchLabels": service_labels(name)}, "topologyKey": "kubernetes.io/os"}
+        pod["affinity"] = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [rule]}}
 
     if requirements is not None:
         venv = {"name": "venv", "mountPath": _VENV}

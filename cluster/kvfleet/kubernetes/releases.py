@@ -63,10 +63,15 @@ class Releases:
         if secrets:
             secret = manifest.render_secret(self._name, secrets)
             workload = msgspec.structs.replace(workload, secret=secret["metadata"]["name"])
-        elif secrets is None and history:
-            previous = _last_successful_release(history) or history[-1]
-            workload = msgspec.structs.replace(workload, secret=previous.workload.secret)
+        elif secrets is None:
+            workload = msgspec.structs.replace(workload, secret=_kept_secret(history))
         return self._apply_new_release(history, workload, secret)
+
+    def kept_secrets(self) -> set[str]:
+        """The names of the secret variables that a release keeps if it is given none."""
+        name = _kept_secret(self._history_with_current_status())
+        secrets = self._kubectl.get("secrets", name) if name else []
+        return {variable for secret in secrets for variable in secret.get("data", ())}
 
     def rollback(self, number: int | None) -> Release:
         """Apply the release `number` again, as a new release. If `number` is None, choose the last successful release
@@ -253,6 +258,11 @@ def _parse_release(record: Object) -> Release:
         )
     except (KeyError, ValueError) as error:
         raise BadRequest(f"ConfigMap {metadata['name']!r} is not a release of this version of kv: {error}") from None
+
+
+def _kept_secret(history: Sequence[Release]) -> str:
+    """The name of the Secret of the last successful release, or else of the newest; "" if there is none."""
+    return (_last_successful_release(history) or history[-1]).workload.secret if history else ""
 
 
 def _last_successful_release(history: Sequence[Release]) -> Release | None:

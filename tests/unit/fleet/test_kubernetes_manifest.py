@@ -15,7 +15,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from kvcli.main import cli
+from kvcli.main import cli, run
 from kvfleet.deploy.releases import DeploymentStrategy, ServiceSpec
 from kvfleet.kubernetes import releases
 from kvfleet.kubernetes.manifest import Workload, render_objects, unmapped_fields
@@ -164,7 +164,7 @@ def test_service_that_no_pod_could_run_is_refused() -> None:
 def test_fields_without_a_kubernetes_equivalent_are_reported() -> None:
     assert unmapped_fields(spec_of(health="/up", replicas=2, user="1000", image="shop:1", directory="/app")) == []
     spec = spec_of(user="www-data", directory="/app", hosts=["web-*"], single=True, check={"ttl_s": 5})
-    assert sorted(unmapped_fields(spec)) == ["check.ttl_s", "directory", "hosts", "single", "user"]
+    assert sorted(unmapped_fields(spec)) == ["check.ttl_s", "directory", "hosts", "user"]
 
 
 def test_the_command_prints_a_list_and_warns_on_standard_error(tmp_path: Path) -> None:
@@ -181,3 +181,38 @@ def test_the_command_prints_a_list_and_warns_on_standard_error(tmp_path: Path) -
     assert container["image"] == "shop:2"
     assert container["envFrom"] == [{"secretRef": {"name": secret["metadata"]["name"]}}]
     assert done.stderr == "kv: [service.shop]: no counterpart in Kubernetes for 'balance'\n"
+
+
+@pytest.mark.parametrize(
+    ("line", "exit_code"),
+    [
+        ("encrypted = true", 7),
+        ('release = "migrate"', 7),
+        ("body_mib = 1", 7),
+        ("sticky = true", 7),
+        ('hosts = ["shop-*"]', 7),
+        ('stop_signal = "QUIT"', 7),
+        ('strategy = {strategy_type = "canary"}', 7),
+        ("log_mib = 1", 0),
+        ('build = "make"', 0),
+        ('tags = ["blue"]', 0),
+    ],
+)
+def test_a_field_that_protects_or_changes_data_is_not_dropped(tmp_path: Path, capfd, line: str, exit_code: int) -> None:
+    (tmp_path / "shop.toml").write_text(f'[service.shop]\nimage = "shop:1"\nroute = "shop.example"\n{line}\n')
+
+    assert run(["deploy", "manifest", "shop", "-f", str(tmp_path / "shop.toml")]) == exit_code
+
+    printed = capfd.readouterr()
+    assert bool(printed.out) == (exit_code == 0)
+    assert (f"without '{line.split()[0]}" in printed.err) == (exit_code != 0)
+
+
+def test_a_second_pod_of_a_single_service_is_not_scheduled() -> None:
+    deployment = objects(single=True)["Deployment"]["spec"]
+    (rule,) = deployment["template"]["spec"]["affinity"]["podAntiAffinity"][
+        "requiredDuringSchedulingIgnoredDuringExecution"
+    ]
+
+    assert rule == {"labelSelector": deployment["selector"], "topologyKey": "kubernetes.io/os"}
+    assert "affinity" not in objects()["Deployment"]["spec"]["template"]["spec"]
