@@ -16,11 +16,12 @@ from kvstore.client.arguments import Duration, InvalidArgument, LevelName, milli
 from kvstore.client.data import Data, as_bytes
 from kvstore.client.results import decode_json, foreign, parse_number
 from kvstore.client.transport import DeliveryRequest, Request
-from kvstore.errors import GroupExists
+from kvstore.errors import Compacted, GroupExists
 from kvstore.util.tasks import Tasks
 
 # How long each poll of `follow` waits. A frozen node is noticed at its end, about as soon as a watch would notice it.
 _FOLLOW_S: Final = 10.0
+_BEGINNING: Final = (0, 0)
 
 
 class Event(NamedTuple):
@@ -105,11 +106,52 @@ def _sort_key(event_id: str) -> tuple[int, int]:
     return int(ms), int(sequence or 0)
 
 
-def _parse_events(body: bytes, *, read: bool) -> list[Event]:
+def _parse_deliveries(body: bytes) -> list[Event]:
     try:
-        return [event_from_json(document) for document in decode_json(body, read=read)["events"]]
+        return [event_from_json(document) for document in decode_json(body, read=False)["events"]]
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise foreign(f"not events ({error!r})", read=read) from error
+        raise foreign(f"not events ({error!r})", read=False) from error
+
+
+class _Page(NamedTuple):
+    """The response to a read. `offset` counts the events that lie before the reader's position or have been removed."""
+
+    events: list[Event]
+    first_id: str | None
+    last_id: str
+    offset: int | None
+
+    def check_complete(self, after: str, passed: int) -> None:
+        """Raises Compacted if events after the id `after` may have been dropped. `passed`: how many events are known
+        to lie before that position.
+        """
+        position = _sort_key(after)
+        is_retained = self.first_id is not None and _sort_key(self.first_id) <= position
+        if self.offset is None or self.offset <= passed or is_retained or position >= _sort_key(self.last_id):
+            return
+        oldest = "it is empty now" if self.first_id is None else f"its oldest event is {self.first_id}"
+        raise Compacted(
+            f"the stream no longer reaches back to {after}, so events may be missing: {oldest}. "
+            "To take what is left, start after 0",
+            read=True,
+        )
+
+
+def _parse_page(body: bytes) -> _Page:
+    try:
+        document = decode_json(body, read=True)
+        events = [event_from_json(event) for event in document["events"]]
+        # Nodes before 0.21 send no offset, so no gap is noticed there.
+        return _Page(events, document.get("first_id"), document.get("last_id", "0"), document.get("offset"))
+    except (KeyError, TypeError, ValueError, AttributeError) as error:
+        raise foreign(f"not events ({error!r})", read=True) from error
+
+
+async def check_retained(client: "EventCalls", stream: Data, after: str | datetime | None) -> None:
+    """Raises Compacted if `stream` may have dropped events that follow `after`, unless that is None or "0"."""
+    position = _position(after)
+    if position is not None and _sort_key(position) != _BEGINNING:
+        (await client._page(stream, position, limit=1)).check_complete(position, passed=0)
 
 
 def _path(stream: Data, rest: str = "") -> str:
@@ -175,42 +217,69 @@ class EventCalls(Calls):
         stop = _position(before, "before")
         if reverse and stop is not None:
             start, stop = stop, start
-        parameters = [("after", start), ("limit", limit), ("reverse", "true" if reverse else None)]
 
-        def request(wait_s: float) -> Request:
-            wait_ms = int(wait_s * 1_000) or None  # None leaves the parameter out
-            encoded = query([*parameters, ("wait_ms", wait_ms), ("level", level)])
-            return Request("GET", _path(stream), encoded, JSON, body=None, write=False, waits_s=wait_s)
-
-        events = _parse_events(await self._poll(request, wait_s, timeout_s), read=True)
+        events = (await self._page(stream, start, limit, reverse, wait_s, level, timeout_s)).events
         if stop is None:
             return events
         if reverse:
             return [event for event in events if _sort_key(event.id) > _sort_key(stop)]
         return [event for event in events if _sort_key(event.id) < _sort_key(stop)]
 
+    async def _page(
+        self,
+        stream: Data,
+        after: str | None,
+        limit: int = 100,
+        reverse: bool = False,
+        wait_s: Duration = 0.0,
+        level: LevelName = "quorum",
+        timeout_s: Duration | None = None,
+    ) -> _Page:
+        parameters = [("after", after), ("limit", limit), ("reverse", "true" if reverse else None)]
+
+        def request(wait_s: float) -> Request:
+            wait_ms = int(wait_s * 1_000) or None  # None leaves the parameter out
+            encoded = query([*parameters, ("wait_ms", wait_ms), ("level", level)])
+            return Request("GET", _path(stream), encoded, JSON, body=None, write=False, waits_s=wait_s)
+
+        return _parse_page(await self._poll(request, wait_s, timeout_s))
+
     @flattened  # callers get the events one by one, not the lists that this yields
     async def follow(
         self, stream: Data, *, after: Event | str | datetime | None = None, timeout_s: Duration | None = None
     ) -> AsyncIterator[Sequence[Event]]:
-        """Every event after an id or a time, by default from now on, as it arrives, until the client is closed."""
+        """Every event after an id or a time, by default from now on, as it arrives, until the client is closed.
+
+        Raises Compacted if the stream has dropped events before they were read. It does not remember their ids, so that
+        is also assumed if `after` lies before its oldest event and it has ever dropped one. "0" starts with the oldest.
+        """
         self._reopen_if_forked()
         polls = self._polls  # closing the client cancels these, and starts a new set
-        if after is None:
+        position = _position(after)
+        # How many events lie before the position, as far as is known. None: the next page is taken as it is.
+        passed = None if position is None or _sort_key(position) == _BEGINNING else 0
+        if position is None:
             last = await self.events(stream, limit=1, reverse=True, timeout_s=timeout_s)
-            after = last[0].id if last else "0"
+            position = last[0].id if last else "0"
 
+        wait_s = 0.0  # the first page tells `passed` at once, before the event at the position can expire
         while polls is self._polls:  # until the client is closed
-            poll = polls.start(self.events(stream, after=after, wait_s=_FOLLOW_S, timeout_s=timeout_s), awaited=True)
+            poll = polls.start(self._page(stream, position, wait_s=wait_s, timeout_s=timeout_s), awaited=True)
             try:
                 await asyncio.wait([poll])  # unlike `await poll`, this does not raise if the poll is cancelled
             finally:
                 poll.cancel()
             if poll.cancelled():
                 return
-            if events := poll.result():
-                yield events
-                after = events[-1].id
+
+            page = poll.result()
+            if passed is not None:
+                page.check_complete(position, passed)
+            passed = None if page.offset is None else page.offset + len(page.events)
+            wait_s = _FOLLOW_S
+            if page.events:
+                yield page.events
+                position = page.events[-1].id
 
     async def add_group(
         self,
@@ -310,8 +379,8 @@ class EventCalls(Calls):
                 # A claim never waits. It is sent as a named write, because a late copy would undo an acknowledgement.
                 claim = Request("POST", path, "", JSON_BODY, json.dumps(options).encode(), write=True)
                 reply = await self._administer(claim, timeout_s)
-                return _parse_events(reply.body, read=False)
-            return _parse_events(await self._poll(request, wait_s, timeout_s), read=False)
+                return _parse_deliveries(reply.body)
+            return _parse_deliveries(await self._poll(request, wait_s, timeout_s))
 
     async def acknowledge(
         self,

@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.client import AsyncClient, Client, Event, txn
-from kvstore.errors import EventIdLow, EventNotPending, GroupExists, StreamFull, StreamNotFound
+from kvstore.errors import Compacted, EventIdLow, EventNotPending, GroupExists, StreamFull, StreamNotFound
 from tests.support.servers.http_server import HttpFixture
 from tests.support.steady import PATIENCE_S, eventually
 
@@ -54,13 +54,59 @@ async def test_events_are_read_in_order_from_a_position_or_time(client: AsyncCli
 async def test_follower_receives_new_events(client: AsyncClient) -> None:
     await client.publish("s", {"n": "before"})
     follower = aiter(client.follow("s"))
-    with patch.object(client, "events", wraps=client.events) as reads:
+    with patch.object(client, "_page", wraps=client._page) as reads:
         next_event = asyncio.ensure_future(anext(follower))
         await eventually(lambda: reads.call_count >= 2)  # the first read finds the end of the stream
 
     for number in range(2):
         await client.publish("s", {"n": str(number)})
     assert [(await next_event).text("n"), (await anext(follower)).text("n")] == ["0", "1"]
+
+
+async def publish_numbers(client: AsyncClient, *numbers: int) -> list[str]:
+    return [await client.publish("s", {"n": str(number)}) for number in numbers]
+
+
+@pytest.mark.parametrize("after", ["0", "1"])
+async def test_follower_that_falls_behind_the_bound_fails(client: AsyncClient, after: str) -> None:
+    await client.bound_stream("s", events=2)
+    await publish_numbers(client, 1)
+    follower = aiter(client.follow("s", after=after))  # "1" is a time before the first event, and none is dropped yet
+    assert (await anext(follower)).text("n") == "1"
+
+    await publish_numbers(client, 2, 3)  # only an event that it has seen is dropped
+    assert [(await anext(follower)).text("n") for _ in range(2)] == ["2", "3"]
+
+    _, oldest, _ = await publish_numbers(client, 4, 5, 6)
+    with pytest.raises(Compacted, match=f"its oldest event is {oldest}"):
+        await anext(follower)
+
+
+async def test_follower_resumes_only_where_nothing_can_be_missing(client: AsyncClient) -> None:
+    await client.bound_stream("s", events=2)
+    ids = await publish_numbers(client, 1, 2, 3, 4)
+
+    with pytest.raises(Compacted):
+        await anext(client.follow("s", after=ids[0]))
+    assert (await anext(client.follow("s", after=ids[2]))).text("n") == "4"
+    assert (await anext(client.follow("s", after="0"))).text("n") == "3"
+
+
+async def test_follower_at_the_end_of_an_expired_stream_has_missed_nothing(
+    client: AsyncClient, node: HttpFixture
+) -> None:
+    first, last = await publish_numbers(client, 1, 2)
+    await client.bound_stream("s", age_s=30)
+    node.store.advance_log_time(60_000)
+    assert await client.events("s") == []
+
+    with pytest.raises(Compacted, match="it is empty now"):
+        await anext(client.follow("s", after=first))
+    with patch.object(client, "_page", wraps=client._page) as reads:
+        next_event = asyncio.ensure_future(anext(client.follow("s", after=last)))
+        await eventually(lambda: reads.call_count >= 2)
+    await publish_numbers(client, 3)
+    assert (await next_event).text("n") == "3"
 
 
 async def test_group_delivers_each_event_once_and_redelivers_unacknowledged_ones(client: AsyncClient) -> None:

@@ -231,7 +231,7 @@ async def test_cancelling_a_wait_does_not_move_the_client():
     network = Network(work_s=100)
     async with client("a,b,c") as kv:
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(anext(kv.follow("s", after="0")), 3)
+            await asyncio.wait_for(kv.events("s", after="0", wait_s=10), 3)
 
         network.set_all(work_s=0.001)
         await kv.get("k", level="one")
