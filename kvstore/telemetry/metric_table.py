@@ -458,6 +458,7 @@ AGENT_ROWS: Final = {
         _gauge_row("fleet_instances_silent", "Instances on silent hosts."),
         _gauge_row("fleet_own_instances", "Instances that are registered on this host."),
         _gauge_row("fleet_own_instances_unhealthy", "Instances on this host that are not healthy."),
+        _counter_row("fleet_events_dropped_total", "Events of this agent that the store has refused.", "stream"),
         _counter_row(
             "fleet_process_restarts_total", "Times that processes of this host ended by themselves.", "service"
         ),

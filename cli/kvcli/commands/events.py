@@ -12,6 +12,7 @@ from kvcli.help.pages import group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, visible
 from kvcli.parsing.dates import parse_past
+from kvcli.parsing.given_options import given_options
 from kvcli.parsing.prefixes import prefix_switch
 from kvcli.parsing.seconds import Seconds
 from kvstore import limits
@@ -91,6 +92,8 @@ def publish(
 def follow(stream: str, after: str | None, limit: int | None) -> int:
     """Print each event of STREAM as it arrives, until interrupted (exit code 130). Each line has the ID and the fields,
     separated by tabs (-o json: a document; -o raw: only the data).
+
+    Exit code 7 if the stream has dropped events that were not printed yet, or no longer reaches back to --after.
     """
     position = _after(after)
 
@@ -187,15 +190,21 @@ def replay(stream: str, group_name: str, ids: tuple[str, ...], after: str | None
     """Redeliver events of STREAM to GROUP, even acknowledged ones: those with the given IDs, or all after --after. The
     group of a webhook is webhook/NAME.
 
-    Exit code 1 if one of the events no longer exists.
+    Exit code 1 if one of the events no longer exists, and 7 if the stream no longer reaches back to --after.
     """
+    from kvstore.client.events import check_retained
+
     position = _after(after)
     has_position = position is not None
     if has_position == bool(ids):  # both or neither
         raise click.UsageError("Give either event IDs or --after.")
 
+    async def move(client: "AsyncClient") -> None:
+        await check_retained(client, stream, position)
+        await client.move_group(stream, group_name, after=position)
+
     if position is not None:
-        run_with_client(lambda client: client.move_group(stream, group_name, after=position))
+        run_with_client(move)
         output.write_result(
             {"group": group_name, "after": str(after)},
             f"group {group_name!r} continues after {after}",
@@ -247,7 +256,7 @@ def webhook() -> None:
 @click.argument("stream")
 @click.argument("url")
 @click.option("--after", metavar="ID|TIME", help=f"{_AFTER} 0: from the beginning. [default: now]")
-@click.option("--structured", is_flag=True, help="Send attributes and data as one JSON object.")
+@click.option("--structured/--binary", help="Send attributes and data as one JSON object, or attributes as headers.")
 @click.option("--secret-file", metavar="FILE", help="Sign requests with this file's first line; - for standard input.")
 @click.option("--secret", default="", hidden=True)  # deprecated: other users can see arguments
 @click.option("--tries", type=click.IntRange(1, limits.WEBHOOK_TRIES_MAX), default=limits.WEBHOOK_TRIES_DEFAULT)
@@ -265,15 +274,27 @@ def add_webhook(
     """Deliver new events of STREAM to URL, in order. A 2xx response acknowledges an event. Otherwise it is retried with
     increasing delays, and becomes a dead letter after --tries attempts ('kv events dead').
 
-    If NAME exists, it gets the new URL and keeps its secret unless a new one is given.
+    If NAME exists, what is not given stays as it was.
     """
+    import msgspec
+
     from kvcli.connection.credentials import read_secret
-    from kvfleet.events.webhooks import Webhook, set_webhook, validate_webhook
+    from kvfleet.events.webhooks import Webhook, set_webhook, validate_webhook, webhooks_table
+    from kvstore.client.events import check_retained
 
     secret = read_secret(secret_file, "--secret-file") if secret_file else secret
-    hook = validate_webhook(Webhook(stream, url, structured, secret, tries))
+    new = validate_webhook(Webhook(stream, url, structured, secret, tries))
+    changed = {"stream", "url", "secret", *given_options("structured", "tries")}  # an empty secret keeps the old one
     position = _after(after)
-    stored = run_with_client(lambda client: set_webhook(client, name, hook, position))
+
+    async def run(client: "AsyncClient") -> Webhook:
+        await check_retained(client, stream, position)
+        existing = await webhooks_table(client).get(name)
+        changes = {field: getattr(new, field) for field in changed}
+        hook = new if existing is None else msgspec.structs.replace(existing.row, **changes)
+        return await set_webhook(client, name, hook, position)
+
+    stored = run_with_client(run)
     if stored.has_plain_text_secret and secret:
         output.message("the secret signs as text, not as base64: give the receiver's library its base64 encoding")
     output.write_result(

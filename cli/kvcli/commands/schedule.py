@@ -1,5 +1,6 @@
 """`kv schedule`: events and commands at due times."""
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -10,10 +11,12 @@ from kvcli.exit_codes import Exit
 from kvcli.help.pages import group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, visible
+from kvcli.parsing.given_options import given_options
 from kvcli.process.child import WithCommand, child_command
 from kvstore import limits
 
 if TYPE_CHECKING:
+    from kvfleet.events.schedules import Schedule
     from kvfleet.registry.rows import Host
     from kvstore.client import AsyncClient
 
@@ -40,16 +43,18 @@ def schedule() -> None:
     help="Retry a lost or failed run up to N times.",
 )
 @click.option("--service", default="", metavar="SERVICE", help="Run it in this service's release, as kv run does.")
-@click.option("--as", "user", default="", metavar="USER", help="User of the command. [default: the agent's 'user']")
+@click.option("--as", "run_as", default="", metavar="USER", help="User of the command. [default: the agent's 'user']")
 @global_options
 def add(
-    name: str, cron: str, timezone: str, stream: str, fields: tuple[str, ...], retry: int, user: str, service: str
+    name: str, cron: str, timezone: str, stream: str, fields: tuple[str, ...], retry: int, run_as: str, service: str
 ) -> None:
     """Run the command after -- whenever CRON is due: minute, hour, day of the month, month, day of the week, as in
     cron, or @hourly, @daily, @weekly, @monthly, @yearly.
 
     Each due time starts at most once, on one host, whatever fails. A run whose host died is reported, and repeated
     only with --retry: it may have done its work. A due time during the previous run is skipped.
+
+    If NAME exists, it keeps --timezone, --retry, and --service or --as, unless they are given; '' clears the last two.
     """
     import msgspec
 
@@ -60,34 +65,61 @@ def add(
     from kvfleet.registry.checks import wall_ms
 
     command = child_command()
-    program = Program(command=tuple(command), user=user) if command else None
-    definition = validate_schedule(
+    given = given_options("timezone", "retry", "run_as", "service")
+    new = validate_schedule(
         Schedule(
             cron=cron,
             timezone=timezone,
             stream=stream,
             fields=pairs(fields),
-            program=program,
+            program=Program(command=tuple(command), user=run_as) if command else None,
             retry=retry,
             since_ms=wall_ms(),
             service=service,
         )
     )
 
-    async def run(client: "AsyncClient") -> str:
-        """Store the schedule. Returns the reason why it will not run, or ""."""
-        if service:
-            await Deployments(client).spec(service)  # raises NotFound
+    async def run(client: "AsyncClient") -> tuple[Schedule, str]:
+        """Store the schedule. Returns it, and the reason why it will not run, or ""."""
+        old = await _stored_schedule(client, name)
+        definition = new if old is None else _continuing(old, new, given)
+        if definition.service:
+            await Deployments(client).spec(definition.service)  # raises NotFound
             await require_agent_version(client, "--service")
-        await schedules_table(client).put(name, definition)
+        await schedules_table(client).put(name, validate_schedule(definition))
         hosts = await _hosts(client)
-        return "" if hosts is None else no_runner_reason(name, definition, hosts)
+        return definition, "" if hosts is None else no_runner_reason(name, definition, hosts)
 
-    problem = run_with_client(run)
+    definition, problem = run_with_client(run)
     due = _iso_time(next_due_ms(definition, wall_ms()))
     text = f"{visible(name)} is added, but {visible(problem)}" if problem else f"{visible(name)} is due at {due}"
     document = {"name": name, **msgspec.to_builtins(definition), "next": due, "problem": problem or None}
     output.write_result(document, text, settings().output)
+
+
+async def _stored_schedule(client: "AsyncClient", name: str) -> "Schedule | None":
+    """The schedule of this name; None if there is none that the caller can read."""
+    from kvfleet.events.schedules import schedules_table
+    from kvstore.client.tables import NotARow
+    from kvstore.errors import Forbidden
+
+    with suppress(Forbidden, NotARow):
+        if (entry := await schedules_table(client).get(name)) is not None:
+            return entry.row
+    return None
+
+
+def _continuing(old: "Schedule", new: "Schedule", given: set[str]) -> "Schedule":
+    """`new` as the successor of `old`, with the old values of the options that were not `given`."""
+    from msgspec.structs import replace
+
+    new = replace(new, **{option: getattr(old, option) for option in {"timezone", "retry"} - given})
+    keeps_environment = not given & {"run_as", "service"}  # these exclude each other
+    if keeps_environment and old.program is not None and new.program is not None:
+        new = replace(new, service=old.service, program=replace(new.program, user=old.program.user))
+    if old.since_ms and (old.cron, old.timezone) == (new.cron, new.timezone):
+        new = replace(new, since_ms=old.since_ms)  # so that an open due time is not forgotten
+    return new
 
 
 async def _hosts(client: "AsyncClient") -> "list[Host] | None":

@@ -27,6 +27,7 @@ MAY_BE_EMPTY: Final = {
     "put": {"value": _DATA},
     "elect": {"value": _DATA},
     "events publish": {"data": _DATA},
+    "schedule add": dict.fromkeys(("run_as", "service"), "it clears what the schedule would keep"),
     "deploy new": dict.fromkeys(("groups", "include"), "it clears the list, so that less is shipped"),
 }
 

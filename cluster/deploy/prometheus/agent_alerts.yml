@@ -114,3 +114,15 @@ groups:
             It does not run, or does not take its configuration, so that requests fail or go to instances that are gone.
             GET /v1/agent on that host says why, and so does `kv logs haproxy`.
           runbook: docs/runbooks/service-alerts.md#proxybehind
+      - alert: EventsDropped
+        expr: >-
+          increase(fleet_events_dropped_total{job="kv-agent"}[10m]) > 0
+        for: 0s
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} cannot publish to the stream {{ $labels.stream }}'
+          description: >-
+            Its changes take effect, but those who follow the stream do not learn of them. The agent's log says why,
+            under "cannot publish events".
+          runbook: docs/runbooks/service-alerts.md#eventsdropped

@@ -262,3 +262,31 @@ tests:
   - eval_time: 12m
     alertname: ProxyBehind
     exp_alerts: []
+- name: EventsDropped fires
+  interval: 1m
+  input_series:
+  - series: fleet_events_dropped_total{job="kv-agent",instance="web-1",stream="schedules"}
+    values: 0x8 1x10
+  alert_rule_test:
+  - eval_time: 12m
+    alertname: EventsDropped
+    exp_alerts:
+    - exp_labels:
+        severity: warning
+        job: kv-agent
+        instance: web-1
+        stream: schedules
+      exp_annotations:
+        summary: web-1 cannot publish to the stream schedules
+        description: Its changes take effect, but those who follow the stream do not learn of them. The agent's log says
+          why, under "cannot publish events".
+        runbook: docs/runbooks/service-alerts.md#eventsdropped
+- name: EventsDropped does not fire
+  interval: 1m
+  input_series:
+  - series: fleet_events_dropped_total{job="kv-agent",instance="web-1",stream="schedules"}
+    values: 3x20
+  alert_rule_test:
+  - eval_time: 12m
+    alertname: EventsDropped
+    exp_alerts: []

@@ -4,6 +4,8 @@ from collections import Counter
 from collections.abc import Callable
 
 from kvfleet.controller.controller import Controller
+from kvfleet.events.scheduled_runs import ScheduledRuns
+from kvfleet.events.schedules import Scheduler
 from kvfleet.process.runner import Runner
 from kvfleet.proxy.proxy import Proxy
 from kvfleet.proxy.request_counts import RequestCounts
@@ -24,6 +26,7 @@ def metric_readers(agent: Agent) -> dict[str, MetricReader]:
         "fleet_agent_problems": lambda: (
             len(agent.problems) + sum(bool(component.problem) for component in agent.components)
         ),
+        "fleet_events_dropped_total": lambda: _dropped_events(agent),
         "fleet_hosts": lambda: len(registry.hosts),
         "fleet_hosts_silent": lambda: len(registry.silent),
         "fleet_hosts_vanished_together": lambda: int(registry.widespread_outage),
@@ -38,6 +41,16 @@ def metric_readers(agent: Agent) -> dict[str, MetricReader]:
     for component in agent.components:
         readers |= _component_readers(component)
     return readers
+
+
+def _dropped_events(agent: Agent) -> dict[str, float]:
+    """How many events the agent and its components could not publish, by stream."""
+    dropped: dict[str, float] = {}
+    for part in (agent, *agent.components):
+        if isinstance(part, Agent | Controller | Scheduler | ScheduledRuns):
+            writer = part.event_writer
+            dropped[writer.stream] = dropped.get(writer.stream, 0) + writer.dropped
+    return dropped
 
 
 def _component_readers(component: Component) -> dict[str, MetricReader]:

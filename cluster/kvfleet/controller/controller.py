@@ -67,7 +67,7 @@ class Controller(ElectedWorker):
         alive.
         """
         self._registry = registry
-        self._writer = EventWriter(client, DEPLOYMENTS_STREAM)
+        self.event_writer = EventWriter(client, DEPLOYMENTS_STREAM)
         self._services: Cache[Service] = services_table(client).cache()
         self._rollouts: Cache[Rollout] = rollouts_table(client).cache()
         self._runs: Cache[HostRun] = assignments_table(client).cache()
@@ -315,7 +315,7 @@ class Controller(ElectedWorker):
             compare.append(txn.mod_revision(table.key(host)) == cached_revision)
             steps.append(table.step(host, run))
 
-        result = await self._writer.write(compare, steps, events)
+        result = await self.event_writer.write(compare, steps, events)
         if not result.succeeded:
             election.check()  # if still the leader, the caches were merely behind and will catch up
             return False

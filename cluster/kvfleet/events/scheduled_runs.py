@@ -96,15 +96,19 @@ class RunFiles:
             return True  # the job still holds the lock
         return False
 
-    def outcome(self, run: Run) -> tuple[RunState, str]:
-        """The final state of a run, and the reason for it."""
+    def outcome(self, run: Run) -> Run:
+        """`run` in its final state."""
         with suppress(OSError, ValueError):  # the record is missing, or has no outcome
             label, outcome_line = self._record.read_text().splitlines()
             if label == _run_label(run):
                 reason = json.loads(outcome_line)
                 state = RunState.FAILED if reason else RunState.DONE
-                return state, reason
-        return RunState.LOST, "its result is unknown: the host or the agent was restarted while it ran"
+                # Not the present: the agent may have been down since, and due times until the end count as skipped.
+                ended_ms = self._record.stat().st_mtime_ns // 1_000_000
+                return finished_run(run, state, reason, ended_ms)
+
+        reason = "its result is unknown: the host or the agent was restarted while it ran"
+        return finished_run(run, RunState.LOST, reason, wall_ms())
 
 
 def _run_label(run: Run) -> str:
@@ -133,7 +137,7 @@ class ScheduledRuns:
 
         self._task_in_release = task_in_release
         self._client = client
-        self._writer = EventWriter(client, SCHEDULES_STREAM)
+        self.event_writer = EventWriter(client, SCHEDULES_STREAM)
         self._host = host
         self._agent_id = agent_id
         self._allowed = allowed
@@ -232,11 +236,10 @@ class ScheduledRuns:
                 await asyncio.sleep(_POLL_S)
             if entry is not None:
                 if failure:
-                    state = RunState.FAILED
-                    reason = failure
+                    ended = finished_run(entry.row, RunState.FAILED, failure, wall_ms())
                 else:
-                    state, reason = files.outcome(entry.row)
-                await self._report_outcome(name, entry, finished_run(entry.row, state, reason, wall_ms()))
+                    ended = files.outcome(entry.row)
+                await self._report_outcome(name, entry, ended)
         finally:
             self._running.pop(name, None)
             self._changed.set()
@@ -247,7 +250,9 @@ class ScheduledRuns:
         table = last_runs_table(self._client)
         while True:
             try:
-                await self._writer.write([table.unchanged(entry)], [table.step(name, run)], [outcome_event(name, run)])
+                await self.event_writer.write(
+                    [table.unchanged(entry)], [table.step(name, run)], [outcome_event(name, run)]
+                )
                 break
             except (KvError, LocalError):
                 await asyncio.sleep(_RETRY_S)

@@ -6,8 +6,8 @@ SC1. One agent at a time is the scheduler, elected among those configured for it
 SC2. A due time is an instant, not a wall-clock reading. As in cron, a time that a daylight saving change skips is due
      right after the change, and a time that it repeats is due once.
 SC3. Of the due times that passed without a leader only the last is started, unless it is older than
-     SCHEDULE_LATE_S_MAX. A run that no host has started by then is lost. A due time that comes while the previous run
-     is still in progress is skipped.
+     SCHEDULE_LATE_S_MAX. Those that are older are recorded as one lost run, which is never retried. A run that no host
+     has started in that time is lost too. A due time that comes while the previous run is in progress is skipped.
 SC4. A command is started by the host that claims the run by writing its name into it; only hosts whose configuration
      allows the schedule do so. It starts at most once: if the host dies after its claim, whether it started is unknown.
 SC5. A run is lost if its host is silent for SCHEDULE_LOST_S, or no longer knows of it. Like every outcome, that is
@@ -61,6 +61,8 @@ _RECHECK_MS: Final = 1_000  # the longest pause between two looks at a schedule
 _CACHE_POLL_S: Final = 0.01
 _PROBLEMS_SHOWN_MAX: Final = 3
 _START_DELAY_MS_MAX: Final = int(limits.SCHEDULE_LATE_S_MAX * 1_000)
+# The `attempt` of a missed run. It is beyond every `retry`, so that no scheduler of any version starts the run.
+_MISSED_ATTEMPT: Final = limits.SCHEDULE_RETRY_MAX + 2
 
 
 class Schedule(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
@@ -202,11 +204,34 @@ def last_due_ms(schedule: Schedule, after_ms: int, now_ms: int) -> int | None:
     return due_ms
 
 
+def missed_run(schedule: Schedule, after_ms: int, now_ms: int) -> Run | None:
+    """The lost run that stands for all due times after `after_ms` that are too old to start; None if there are none."""
+    too_old_ms = now_ms - _START_DELAY_MS_MAX
+    first_ms = next_due_ms(schedule, after_ms)
+    if first_ms > too_old_ms:
+        return None
+
+    # Bisect for the last one: a schedule may have been due every minute for months.
+    last_ms = first_ms
+    end_ms = too_old_ms  # no due time lies between this and `too_old_ms`
+    while last_ms < end_ms:
+        middle_ms = (last_ms + end_ms) // 2
+        if (due_ms := next_due_ms(schedule, middle_ms)) <= end_ms:
+            last_ms = due_ms
+        else:
+            end_ms = middle_ms
+
+    reason = "no scheduler has started it within an hour"
+    if last_ms != first_ms:
+        reason += f", nor any run since {datetime.fromtimestamp(first_ms / 1_000, UTC).isoformat()}"
+    return Run(last_ms, RunState.LOST, _MISSED_ATTEMPT, changed_at_ms=now_ms, reason=reason)
+
+
 class Scheduler(ElectedWorker):
     """Starts each schedule at its due times. It is active only while this agent is the elected scheduler."""
 
     def __init__(self, client: AsyncClient, host: str, now_ms: Callable[[], int] = wall_ms) -> None:
-        self._writer = EventWriter(client, SCHEDULES_STREAM)
+        self.event_writer = EventWriter(client, SCHEDULES_STREAM)
         self._now_ms = now_ms
         self._schedules: Cache[Schedule] = schedules_table(client).cache()
         self._runs: Cache[Run] = last_runs_table(client).cache()
@@ -334,6 +359,11 @@ class Scheduler(ElectedWorker):
             if cached_key == cache_key and now_ms < next_ms:
                 return next_ms
 
+        # A row without `since_ms` does not say since when it is due. A run that waits for a host is not replaced.
+        if after_ms and (last is None or last.row.ended) and (missed := missed_run(schedule, after_ms, now_ms)):
+            await self._write_run(name, last, missed, election)
+            return now_ms + 1  # at once
+
         due_ms = last_due_ms(schedule, after_ms, now_ms)
         if due_ms is None:
             next_ms = next_due_ms(schedule, max(after_ms, now_ms))
@@ -385,7 +415,7 @@ class Scheduler(ElectedWorker):
         if run.ended and not steps:  # a run with `steps` publishes an event of its own
             events.append(outcome_event(name, run))
 
-        result = await self._writer.write(
+        result = await self.event_writer.write(
             [election.guard, unchanged], [table.step(name, run), *steps], events, _WRITE_TIMEOUT_S
         )
         if not result.succeeded:
@@ -413,4 +443,5 @@ def outcome_event(name: str, run: Run) -> txn.Append:
     """A transaction step that publishes the outcome of a finished run as an event."""
     due = datetime.fromtimestamp(run.due_ms / 1_000, UTC)
     fields = {"type": f"schedule.{run.state}", "subject": name, "due": due.isoformat(), "host": run.host}
-    return txn.Append(SCHEDULES_STREAM, {**fields, "attempt": str(run.attempt), "reason": run.reason or "none"})
+    attempt = 0 if run.attempt == _MISSED_ATTEMPT else run.attempt
+    return txn.Append(SCHEDULES_STREAM, {**fields, "attempt": str(attempt), "reason": run.reason or "none"})

@@ -11,6 +11,8 @@ WH5. A user who may add a webhook can make this host connect to addresses that o
      followed, response bodies are not read, and the resolved address is checked at connection time (`AllowedNetworks`).
 WH6. After the status 410 (Gone) nothing more is sent until the webhook is added again (CloudEvents webhooks, 2.2). Its
      events stay in the stream.
+WH7. A deleted stream takes its groups with it. Once it has events again, the webhook's group is created anew, before
+     the first of them.
 """
 
 import asyncio
@@ -60,6 +62,7 @@ log = structlog.get_logger("kvfleet")
 
 DEAD_LETTER_SUFFIX: Final = ".dead"
 ELECTION_KEY: Final = "fleet/events"
+WEBHOOKS_PREFIX: Final = "fleet/webhook/"
 _BASE64_PREFIX: Final = "whsec_"
 _BATCH_SIZE: Final = 100
 _CONSUME_WAIT_S: Final = 10.0
@@ -97,7 +100,7 @@ class Webhook(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def webhooks_table(client: AsyncClient) -> Table[Webhook]:
     """All webhooks, by name."""
-    return Table(client, "fleet/webhook/", Webhook)
+    return Table(client, WEBHOOKS_PREFIX, Webhook)
 
 
 def consumer_group_name(name: str) -> str:
@@ -139,8 +142,9 @@ async def set_webhook(client: AsyncClient, name: str, webhook: Webhook, after: s
     """
     webhooks = webhooks_table(client)
     existing = await webhooks.get(name)
+    keeps_position = after is None and existing is not None and existing.row.stream == webhook.stream
     try:
-        await client.add_group(webhook.stream, consumer_group_name(name), after=after)
+        await client.add_group(webhook.stream, consumer_group_name(name), after="0" if keeps_position else after)  # WH7
     except GroupExists:
         if after is not None:
             await client.move_group(webhook.stream, consumer_group_name(name), after=after)
@@ -331,7 +335,10 @@ class WebhookSender:
         internal_errors = 0
         while True:
             try:
-                await self._send(await self._next_batch())
+                try:
+                    await self._send(await self._next_batch())
+                except StreamNotFound:
+                    await self._restore_group()
                 internal_errors = 0
             except ReceiverGone:
                 self._set_problem(
@@ -346,6 +353,20 @@ class WebhookSender:
                 self._set_problem(f"internal error in the agent: {type(error).__name__}")
                 internal_errors += 1
                 await asyncio.sleep(backoff_s(internal_errors))
+
+    async def _restore_group(self) -> None:
+        """Wait a while for the deleted stream to have events again, and then create the webhook's group (WH7)."""
+        stream = self._webhook.stream
+        self._set_problem("")
+        if not await self._client.events(stream, limit=1, wait_s=_CONSUME_WAIT_S):
+            return
+
+        # Removing a webhook deletes its row and then its group, and the cache of the rows may be behind.
+        entry = await webhooks_table(self._client).get(self._name)
+        if entry is not None and entry.row.stream == stream:
+            await self._client.add_group(stream, self._group, start="0", exist_ok=True)
+        else:
+            await asyncio.sleep(_RETRY_S)  # until the dispatcher stops this sender
 
     async def _next_batch(self) -> list[Event]:
         """The next events to send, oldest first. Events that were fetched but never acknowledged come first: a previous

@@ -43,8 +43,11 @@ class EventWriter:
 
     def __init__(self, client: AsyncClient, stream: str, *, quiet: bool = False) -> None:
         """`quiet`: do not log it when the store refuses events. This is for callers that have no log."""
+        self.stream = stream
+        self.dropped = 0
+        """How many events were left out of transactions that succeeded."""
+
         self._client = client
-        self._stream = stream
         self._quiet = quiet
         self._bounded_s = -_RETRY_S
         self._retry_at_s = 0.0
@@ -62,7 +65,7 @@ class EventWriter:
         if events and now_s >= self._retry_at_s:
             try:
                 if now_s - self._bounded_s >= _RETRY_S:  # the stream may have been deleted
-                    await ensure_bounded_stream(self._client, self._stream)
+                    await ensure_bounded_stream(self._client, self.stream)
                     self._bounded_s = now_s
                 result = await self._client.txn(compare, [*steps, *events], timeout_s=timeout_s)
                 self._refusal = ""
@@ -70,7 +73,10 @@ class EventWriter:
             except _EVENT_REFUSED_ERRORS as error:
                 self._retry_at_s = now_s + _RETRY_S
                 if not self._quiet and self._refusal != str(error):
-                    log.warning("cannot publish events", stream=self._stream, problem=str(error))
+                    log.warning("cannot publish events", stream=self.stream, problem=str(error))
                 self._refusal = str(error)
 
-        return await self._client.txn(compare, steps, timeout_s=timeout_s)
+        result = await self._client.txn(compare, steps, timeout_s=timeout_s)
+        if result.succeeded:
+            self.dropped += len(events)
+        return result

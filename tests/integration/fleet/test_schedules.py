@@ -1,6 +1,7 @@
 """Schedules: their due times, and that each run starts once; against the HTTP server with a store in memory."""
 
 import asyncio
+import os
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -361,3 +362,60 @@ def test_schedule_without_a_time_zone_uses_utc() -> None:
     schedule = Schedule(cron="0 3 * * *", stream="s")
     assert next_due_ms(schedule, epoch_ms("2026-01-01T00:00")) == epoch_ms("2026-01-01T03:00")
     assert datetime.fromtimestamp(0, UTC).year == 1970
+
+
+@pytest.mark.parametrize("retry", [0, limits.SCHEDULE_RETRY_MAX])
+async def test_runs_missed_by_over_an_hour_are_recorded_as_lost_and_not_started(
+    client: AsyncClient, retry: int
+) -> None:
+    clock = Clock()
+    since_ms = epoch_ms("2025-12-28T12:00")
+    schedule = Schedule(cron="0 22 * * *", program=Program(command="true"), retry=retry, since_ms=since_ms)
+    await schedules_table(client).put("backup", schedule)
+
+    scheduler = Scheduler(client, "h1", clock)
+    await scheduler.start()
+    await eventually(lambda: "backup" in scheduler._next_due)  # it has nothing more to do
+    await scheduler.stop()
+
+    (event,) = await client.events(SCHEDULES_STREAM)
+    assert [event.text(name) for name in ("type", "due", "attempt")] == [
+        "schedule.lost",
+        "2025-12-31T22:00:00+00:00",
+        "0",
+    ]
+    assert event.text("reason").endswith("nor any run since 2025-12-28T22:00:00+00:00")
+    assert (await last_runs_table(client).get("backup")).row.state is RunState.LOST
+
+
+async def test_the_last_due_time_still_starts_after_missed_ones(client: AsyncClient) -> None:
+    since_ms = epoch_ms("2025-01-01T00:00")
+    await schedules_table(client).put("tick", Schedule(cron="* * * * *", stream="ticks", since_ms=since_ms))
+
+    scheduler = Scheduler(client, "h1", Clock())
+    await scheduler.start()
+    await eventually(lambda: has_ticks(client, 1))
+    await scheduler.stop()
+
+    assert [event.text("due") for event in await client.events(SCHEDULES_STREAM)] == ["2025-12-31T23:00:00+00:00"]
+    assert [event.text("due") for event in await client.events("ticks")] == ["2026-01-01T00:00:00+00:00"]
+
+
+def test_a_due_time_is_either_started_or_missed() -> None:
+    daily = Schedule(cron="0 0 * * *", stream="s")
+    noon = epoch_ms("2025-12-31T12:00")
+    midnight = epoch_ms("2026-01-01T00:00")
+
+    assert last_due_ms(daily, noon, midnight + 3_599_999) == midnight
+    assert schedules.missed_run(daily, noon, midnight + 3_599_999) is None
+    assert last_due_ms(daily, noon, midnight + 3_600_000) is None
+    missed = schedules.missed_run(daily, noon, midnight + 3_600_000)
+    assert (missed.due_ms, missed.reason) == (midnight, "no scheduler has started it within an hour")
+
+
+def test_a_run_ends_with_its_command_and_not_when_the_agent_returns(tmp_path: Path) -> None:
+    record = tmp_path / "backup.run"
+    record.write_text('5 1\n""\n')
+    os.utime(record, (60, 60))
+
+    assert scheduled_runs.RunFiles(tmp_path, "backup").outcome(Run(5)) == Run(5, RunState.DONE, changed_at_ms=60_000)

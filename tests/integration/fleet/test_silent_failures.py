@@ -7,6 +7,7 @@ import msgspec
 import pytest
 from structlog.testing import capture_logs
 
+from kvfleet.agent.metrics import metric_readers
 from kvfleet.agent.server import _warn_of_unusable_user
 from kvfleet.controller.controller import _status_change_events
 from kvfleet.deploy.configuration import Value
@@ -16,6 +17,7 @@ from kvfleet.deploy.releases import Deployment, DeploymentStatus, HostStatus, Ro
 from kvfleet.deploy.reports import ProxyStatus
 from kvfleet.process import shim
 from kvfleet.registry.agent import saved_address
+from kvfleet.registry.rows import ServiceInstance
 from kvstore.errors import BadRequest
 from tests.support.fleet.in_process_hosts import SLEEPER, client, final_status, hosts, wait_until_placeable
 from tests.support.steady import eventually
@@ -40,7 +42,7 @@ async def test_same_env_file_changes_nothing_and_short_values_are_not_masked(cli
 
     release = await deployments.deploy("shop", SLEEPER)
     assert await final_status(deployments, "shop", release) is DeploymentStatus.SUCCESS
-    assert host.assignments._preparer.redact("shop/1", "hunter3 at 127.0.0.1") == "*** at 127.0.0.1"
+    assert host.assignments._preparer.output.mask("shop/1", "hunter3 at 127.0.0.1") == "*** at 127.0.0.1"
 
     await wait_until_placeable(host, await hosts("late"))
     (problem,) = (await overview(client)).problems
@@ -99,6 +101,20 @@ async def test_next_agent_finds_the_previous_address(hosts, tmp_path) -> None:
     await eventually(lambda: host.agent._watching and "one" in host.agent._hosts)
     await host.stack.aclose()
     assert saved_address(tmp_path / "one", "one") == "127.0.0.1"
+
+
+async def test_events_that_the_store_refuses_are_counted(client, hosts) -> None:
+    await client.bound_stream("services", events=1)
+    await client.add_group("services", "idle")
+    await client.publish("services", {"type": "fills it"})
+    host = await hosts("one")
+    host.agent.components.append(host.controller)
+    dropped = metric_readers(host.agent)["fleet_events_dropped_total"]
+    assert dropped() == {"services": 0, "deployments": 0}
+
+    await host.agent.register(ServiceInstance("db-1", "db", "127.0.0.1", 1, created_at_ms=0))
+
+    await eventually(lambda: dropped() == {"services": 2, "deployments": 0})  # registered, and healthy
 
 
 def test_every_status_of_a_deployment_is_published() -> None:

@@ -21,6 +21,7 @@ from kvfleet.events.webhooks import (
     WebhookDispatcher,
     WebhookSender,
     consumer_group_name,
+    set_webhook,
     signature_headers,
     validate_webhook,
     webhooks_table,
@@ -483,3 +484,44 @@ async def test_content_type_selects_the_structured_cloud_event_mode(client: Asyn
     assert (await node.request("POST", "/v1/streams/orders", *headers, body=body)).status == 201
     (event,) = await client.consume("orders", consumer_group_name("billing"), "test")
     assert json.loads(event.fields["data"]) == {"n": 1}
+
+
+async def test_events_of_a_stream_that_was_deleted_are_sent_from_the_first(
+    client: AsyncClient, receiver: Receiver
+) -> None:
+    await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
+    sender = WebhookDispatcher(client, "h1")
+    await sender.start()
+    ids = [await client.publish("orders", {"n": "old"})]
+    await eventually(lambda: receiver.requests)
+
+    await client.delete_stream("orders")
+    ids += [await client.publish("orders", {"n": "new"}, event_id=f"1-{number}") for number in range(2)]
+    await eventually(lambda: len(receiver.requests) == 3)
+    await sender.stop()
+
+    assert receiver.ids == ids
+
+
+async def test_webhook_that_is_added_again_keeps_the_events_of_a_new_stream(client: AsyncClient) -> None:
+    webhook = await set_webhook(client, "billing", Webhook("orders", "http://127.0.0.1:9/"))
+    await client.delete_stream("orders")
+    await client.publish("orders", {"n": "1"})
+
+    await set_webhook(client, "billing", webhook)
+    await set_webhook(client, "new", webhook)
+
+    assert [group["lag"] for group in (await client.stream("orders"))["groups"]] == [1, 0]
+
+
+@pytest.mark.parametrize("removed", [True, False])
+async def test_sender_restores_neither_a_removed_webhook_nor_a_deleted_stream(
+    client: AsyncClient, monkeypatch: pytest.MonkeyPatch, removed: bool
+) -> None:
+    monkeypatch.setattr(webhooks, "_RETRY_S", 0.0)
+    webhook = Webhook("other", "http://127.0.0.1:9/")
+    await (client.publish("other", {"n": "1"}) if removed else webhooks_table(client).put("billing", webhook))
+
+    await WebhookSender(client, None, None, "billing", webhook, "h1", lambda *_: None)._restore_group()
+
+    assert [(await client.stream("other"))["groups"] for _ in await client.streams("other")] == [[]] * removed
