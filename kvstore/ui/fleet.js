@@ -18,9 +18,13 @@ const rounded = (number) => Math.round(100 * number) / 100;
 
 export const serviceLink = (service) => `#/services?name=${encodeURIComponent(service.name)}`;
 
-// Whether an agent or a deployment has stored anything. It sends no request that would be refused and audited.
+// Whether there is a host, a service or a schedule. It sends no request that would be refused and audited, so it asks
+// table by table: deployers may not read all of fleet/.
 export async function usesServices() {
-  return mayReadUnder("fleet/") && (await countOf("fleet/", { level: "one" })) > 0;
+  for (const prefix of ["fleet/up/", "fleet/at/", "fleet/service/", "fleet/schedule/"]) {
+    if (mayReadUnder(prefix) && (await countOf(prefix, { level: "one" })) > 0) return true;
+  }
+  return false;
 }
 
 // The JSON objects below fleet/TABLE/, by the rest of their key.

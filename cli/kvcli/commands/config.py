@@ -48,8 +48,8 @@ def set_(
     """Change settings of a service in one version, and wait until it runs with them.
 
     Secrets are prompted for. Without a terminal one is read from standard input, and several from the environment
-    variables of their names. The values of --env-file are secrets, except those that the service has as plain settings
-    already.
+    variables of their names. A secret stays one until it is unset, and whatever --env-file adds or changes becomes
+    one.
     """
     from kvfleet.deploy.configuration import Value
     from kvstore.util.text_files import NotText, read_text
@@ -86,10 +86,10 @@ def _read_env_file(name: str, path: str) -> "dict[str, Value]":
         output.warn("PORT is left out: each instance gets its own")
 
     try:
-        plain = {setting for setting, value in _version(name).values.items() if not value.encrypted}
+        plain = {setting: value.value for setting, value in _version(name).values.items() if not value.encrypted}
     except NotFound:
-        plain = set()
-    return {setting: Value(value, encrypted=setting not in plain) for setting, value in variables.items()}
+        plain = {}
+    return {setting: Value(value, encrypted=plain.get(setting) != value) for setting, value in variables.items()}
 
 
 def _split_assignment(text: str) -> tuple[str, str]:

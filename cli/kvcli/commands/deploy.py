@@ -75,7 +75,7 @@ def with_deployments(action: "Callable[[Deployments], Coroutine[Any, Any, T]]") 
 @click.option("--command", "program", metavar="COMMAND", help="The command to run; it listens at PORT.")
 @click.option("--python", metavar="VERSION", help="Such as 3.12. [default: the project's, or this one]")
 @click.option("--group", "groups", metavar="NAME", multiple=True, help="A dependency group to install too.")
-@click.option("--include", metavar="PATTERN", multiple=True, help="Files to ship although git ignores them.")
+@click.option("--include", metavar="PATTERN", multiple=True, help="Files to ship although git does not track them.")
 @click.option("--health", metavar="PATH", help="Path of the HTTP health check.")
 @click.option("--replicas", type=click.IntRange(0), metavar="N", help="How many instances.")
 @click.option("--route", metavar="HOST/PATH", multiple=True, help="Host or path that HAProxy routes to it; repeatable.")
@@ -147,7 +147,7 @@ def report(name: str, number: int, detach: bool, changed_settings: Collection[st
             output.message(_NO_CONTROLLER)
         if await deployments.is_stopped(name):
             output.warn(f"{name} is stopped, so no instance tries this release before 'kv start {name}'")
-        return await _follow_release(deployments, name, number, changed_settings)
+        return await _with_output(deployments, await _follow_release(deployments, name, number, changed_settings))
 
     try:
         outcome = with_deployments(follow)
@@ -161,6 +161,17 @@ def report(name: str, number: int, detach: bool, changed_settings: Collection[st
         for line in outcome.log:
             output.write_line(f"    {visible(line)}")
     return Exit.OK if outcome.status is DeploymentStatus.SUCCESS else Exit.REFUSED
+
+
+async def _with_output(deployments: "Deployments", deployment: "Deployment") -> "Deployment":
+    """`deployment` with the output that its host has withheld, if the caller can get it."""
+    from kvstore.errors import KvError, LocalError
+
+    try:
+        return await deployments.with_output(deployment)
+    except (KvError, LocalError) as error:
+        output.message(visible(f"cannot read the output of release {deployment.release}: {error}"))
+        return deployment
 
 
 async def _follow_release(
@@ -242,7 +253,13 @@ def history(name: str) -> None:
     """Print the last deployments of a service, the newest last: who made each, what it changed, and why it failed."""
     from kvfleet.deploy.deployments import deployment_to_json
 
-    entries = with_deployments(lambda deployments: deployments.history(name))
+    async def run(deployments: "Deployments") -> list["Deployment"]:
+        entries = [*await deployments.history(name)]
+        if entries and settings().output is Mode.JSON:  # the table has no column for the output
+            entries[-1] = await _with_output(deployments, entries[-1])
+        return entries
+
+    entries = with_deployments(run)
     rows = [[*_row(deployment), deployment.change, deployment.reason] for deployment in entries]
     document = [deployment_to_json(deployment) for deployment in entries]
     output.write_listing(document, (*_COLUMNS, "CHANGE", "WHY"), rows, settings().output)

@@ -7,7 +7,7 @@ import click
 
 from kvcli import output
 from kvcli.exit_codes import Exit
-from kvcli.fleet.agent_calls import run_with_agent
+from kvcli.fleet.agent_calls import run_with_agent, run_with_agent_login
 from kvcli.help.pages import group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, visible
@@ -110,12 +110,13 @@ def register(
     interval: float,
     tags: tuple[str, ...],
 ) -> None:
-    """Register what listens at PORT of this host as an instance of the service NAME, until it is deregistered."""
+    """Register what listens at PORT of this host as an instance of the service NAME, until it is deregistered. With
+    auth, the name of a deployed service needs a user who may deploy it.
+    """
     check = {"http": http, "tcp": tcp, "interval_s": interval}
     registration: dict[str, Any] = {"service_name": name, "port": port, "host": host, "tags": tags, "check": check}
-    _print_result(
-        run_with_agent(lambda agent: agent.register(instance_id or f"{name}-{port}", registration)), "registered"
-    )
+    instance = run_with_agent_login(lambda agent: agent.register(instance_id or f"{name}-{port}", registration))
+    _print_result(instance, "registered")
 
 
 @service.command(short_help="Deregister an instance.")

@@ -1,10 +1,10 @@
 """The users and roles of a fleet, for a store with auth: what `kv agent admit` and `kv deploy grant` set up.
 
-Every function in this module is idempotent, and adds only what is missing. The caller needs the permission `admin`.
+Every function in this module is idempotent. The caller needs the permission `admin`.
 """
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 from kvfleet.build.bundles import BUNDLES_PREFIX
 from kvfleet.deploy.configuration import CONFIGURATIONS_PREFIX, SERVICE_KEYS_PREFIX
@@ -17,10 +17,19 @@ from kvfleet.registry.events import SERVICES_STREAM as SERVICE_EVENTS
 from kvfleet.registry.rows import HOSTS_PREFIX, INSTANCES_PREFIX, validate_host_name, validate_service_name
 from kvstore.client import AsyncClient
 
-Permissions = dict[str, tuple[str, ...]]
-"""The permitted actions for each key. A key that ends in a slash is a prefix."""
+Permissions = dict[str | tuple[str, str], tuple[str, ...]]
+"""The permitted actions for each key. A key that ends in a slash is a prefix, and a pair is a range."""
 
-_READ_PERMISSIONS: Final[Permissions] = {"fleet/": ("read", "watch")}
+_SCHEDULERS: Final = "schedulers"
+_READ_ACTIONS: Final = ("read", "watch")
+_FLEET_PREFIX: Final = "fleet/"
+_FLEET_END: Final = "fleet0"  # "0" follows "/"
+_WEBHOOKS_END: Final = webhooks.WEBHOOKS_PREFIX.removesuffix("/") + "0"
+# All of fleet/ but the webhooks, whose rows hold their signing secrets and URLs.
+_READ_PERMISSIONS: Final[Permissions] = {
+    (_FLEET_PREFIX, webhooks.WEBHOOKS_PREFIX): _READ_ACTIONS,
+    (_WEBHOOKS_END, _FLEET_END): _READ_ACTIONS,
+}
 _WRITE_ACTIONS: Final = ("write", "delete")
 _LEASE_ACTIONS: Final = ("write", "delete", "lease")
 _PUBLISH_ACTIONS: Final = ("read", "write")
@@ -41,7 +50,7 @@ async def admit(client: AsyncClient, host: str, password: str | None, *, control
     agent may also be elected to manage deployments and to start schedules. `password` is needed to create the agent's
     user; pass None if the user exists.
     """
-    roles = {
+    roles: dict[str, Permissions] = {
         "agents": _READ_PERMISSIONS | {SERVICE_EVENTS: _PUBLISH_ACTIONS},
         agent_user(host): {
             HOSTS_PREFIX + host: _LEASE_ACTIONS,
@@ -56,7 +65,8 @@ async def admit(client: AsyncClient, host: str, password: str | None, *, control
             f"{CONTROLLER}/": _LEASE_ACTIONS,
             DEPLOYMENTS_STREAM: _PUBLISH_ACTIONS,
         }
-        roles["schedulers"] = {
+        roles[_SCHEDULERS] = {
+            webhooks.WEBHOOKS_PREFIX: _READ_ACTIONS,
             f"{schedules.ELECTION_KEY}/": _LEASE_ACTIONS,
             f"{webhooks.ELECTION_KEY}/": _LEASE_ACTIONS,
             schedules.LAST_RUNS_PREFIX: _WRITE_ACTIONS,
@@ -65,6 +75,10 @@ async def admit(client: AsyncClient, host: str, password: str | None, *, control
 
     for stream in (SERVICE_EVENTS, DEPLOYMENTS_STREAM, SCHEDULES_STREAM):  # agents may not set their bounds
         await ensure_bounded_stream(client, stream)
+
+    # All hosts share these two roles. The one that sends webhooks must have its own grant before `agents` loses it.
+    if any(role["name"] == _SCHEDULERS for role in await client.roles()):
+        await client.grant_permission(_SCHEDULERS, _READ_ACTIONS, prefix=webhooks.WEBHOOKS_PREFIX)
     return await _ensure_user_and_roles(client, agent_user(host), password, roles)
 
 
@@ -72,7 +86,7 @@ async def grant(client: AsyncClient, user: str, services: Sequence[str], passwor
     """Let a user deploy `services`, change their settings, read their logs and events, and run commands in them.
     Returns the user's new roles.
     """
-    roles = {
+    roles: dict[str, Permissions] = {
         f"deploys-{validate_service_name(name)}": _READ_PERMISSIONS
         | {f"{table}{name}": _WRITE_ACTIONS for table in (SERVICES, SERVICE_KEYS_PREFIX, LOG_REQUESTS_PREFIX)}
         | {f"{table}{name}/": _WRITE_ACTIONS for table in (RELEASES, CONFIGURATIONS_PREFIX, BUNDLES_PREFIX)}
@@ -85,18 +99,30 @@ async def grant(client: AsyncClient, user: str, services: Sequence[str], passwor
 async def _ensure_user_and_roles(
     client: AsyncClient, user: str, password: str | None, roles: dict[str, Permissions]
 ) -> list[str]:
-    existing = {role["name"] for role in await client.roles()}
+    existing = {role["name"]: role["permissions"] for role in await client.roles()}
     for role, permissions in roles.items():
         if role not in existing:
             await client.add_role(role)
         for name, verbs in permissions.items():
-            if name.endswith("/"):
+            if isinstance(name, tuple):
+                await client.grant_permission(role, verbs, start=name[0], end=name[1])
+            elif name.endswith("/"):
                 await client.grant_permission(role, verbs, prefix=name)
             else:
                 await client.grant_permission(role, verbs, key=name)
+
+    # Up to 0.20 the roles read all of fleet/. That grant goes after its replacement is there, so no agent is refused.
+    for role, permissions in roles.items():
+        if _READ_PERMISSIONS.keys() <= permissions.keys() and any(map(_reads_all_of_fleet, existing.get(role, ()))):
+            await client.revoke_permission(role, _READ_ACTIONS, prefix=_FLEET_PREFIX)
 
     if password is not None:  # done late, so that an earlier failure leaves no user whose password was never shown
         await client.add_user(user, password)
     for role in roles:
         await client.grant_role(user, role)
     return [*roles]
+
+
+def _reads_all_of_fleet(permission: dict[str, Any]) -> bool:
+    is_on_fleet = (permission.get("start"), permission.get("end")) == (_FLEET_PREFIX, _FLEET_END)
+    return is_on_fleet and any(verb in _READ_ACTIONS for verb in permission["verbs"])

@@ -18,9 +18,10 @@ from contextlib import asynccontextmanager
 from typing import Any, Final
 
 import msgspec
-from aiohttp import hdrs, web
+from aiohttp import web
 
 from kvfleet.agent.api import json_response, parse_body
+from kvfleet.agent.callers import caller_token
 from kvfleet.build.environments import PYTHON, CannotInstall, lock
 from kvfleet.deploy.deployments import Deployments, deployment_to_json
 from kvfleet.deploy.overview import overview
@@ -31,9 +32,7 @@ from kvfleet.process.runner import Runner
 from kvfleet.process.trust import check_user
 from kvfleet.registry.rows import row_to_dict
 from kvstore.client import AsyncClient
-from kvstore.errors import BadRequest, Unauthenticated
-
-_BEARER: Final = "Bearer "
+from kvstore.errors import BadRequest
 
 
 class RollbackRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -75,11 +74,7 @@ class DeployApi:
 
     @asynccontextmanager
     async def _client(self, request: web.Request) -> AsyncIterator[AsyncClient]:
-        header = request.headers.get(hdrs.AUTHORIZATION)
-        if header is not None and not header.startswith(_BEARER):
-            raise Unauthenticated("the agent accepts only tokens: Authorization: Bearer TOKEN ('kv token')")
-        token = None if header is None else header.removeprefix(_BEARER).strip()
-        async with self._client_for_token(token) as client:
+        async with self._client_for_token(caller_token(request)) as client:
             yield client
 
     @asynccontextmanager

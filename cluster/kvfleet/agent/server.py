@@ -19,6 +19,7 @@ from aiohttp import web
 from kvcluster import processes
 from kvfleet.agent.address import detect_address
 from kvfleet.agent.api import AgentApi
+from kvfleet.agent.callers import DeployedNames
 from kvfleet.agent.deploy_api import DeployApi
 from kvfleet.agent.http_server import HttpServer
 from kvfleet.agent.settings import (
@@ -120,7 +121,8 @@ async def serve(
 
         caller_client = client_for_token or (lambda token: AsyncClient(client.endpoints, token=token))
         deploy_api = DeployApi(runner, assignments, settings.user, caller_client)
-        listeners = await _start_listeners(stack, agent, settings, deploy_api)
+        names = DeployedNames(client, agent.registry, caller_client)
+        listeners = await _start_listeners(stack, agent, settings, deploy_api, names)
 
         ready(listeners)
         await stop_requested.wait()
@@ -333,10 +335,10 @@ async def _register_external_services(agent: Agent, settings: Settings, services
 
 
 async def _start_listeners(
-    stack: AsyncExitStack, agent: Agent, settings: Settings, deploy_api: DeployApi
+    stack: AsyncExitStack, agent: Agent, settings: Settings, deploy_api: DeployApi, names: DeployedNames
 ) -> dict[str, str]:
     """Start the HTTP API, and Consul's API and DNS if they are enabled. Returns what `serve` passes to `ready`."""
-    application = AgentApi(agent, settings.allowed_hosts).application
+    application = AgentApi(agent, settings.allowed_hosts, names).application
     deploy_api.add_to(application)
     listeners = {"name": agent.name, "address": agent.address}
     listeners["http"] = await _start_http(stack, application, "listen", settings.listen)

@@ -99,6 +99,15 @@ def new_service_key(name: str, readers: Mapping[str, str]) -> ServiceKey:
     return ServiceKey(key.public, private, {host: readers[host] for host in private})
 
 
+def keeping_secrets(changes: Mapping[str, Value | None], *versions: Mapping[str, Value]) -> dict[str, Value | None]:
+    """A copy of `changes` that marks as secrets all settings that are secrets in one of `versions`."""
+    secret_names = {setting for values in versions for setting, value in values.items() if value.encrypted}
+    return {
+        setting: msgspec.structs.replace(value, encrypted=True) if value and setting in secret_names else value
+        for setting, value in changes.items()
+    }
+
+
 def apply_changes(
     name: str, before: Mapping[str, Value], changes: Mapping[str, Value | None], public: str | None
 ) -> Configuration:

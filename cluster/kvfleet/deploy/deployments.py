@@ -31,6 +31,7 @@ from kvfleet.deploy.configuration import (
     Value,
     apply_changes,
     is_unchanged_by,
+    keeping_secrets,
     new_service_key,
     secrets_fingerprint,
 )
@@ -65,7 +66,7 @@ from kvfleet.deploy.releases import (
     with_scaling_range,
     with_serving_replicas,
 )
-from kvfleet.deploy.remote_logs import LOG_REQUESTS_PREFIX
+from kvfleet.deploy.remote_logs import LOG_REQUESTS_PREFIX, with_withheld_output
 from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.rows import hosts_table, validate_service_name
 from kvstore.client import AsyncClient, txn
@@ -225,7 +226,7 @@ class Deployments:
     ) -> tuple[int, int]:
         """Change settings of a service. `given` maps names to plaintext values, or to None to remove a setting. Returns
         the new version of the settings, and the number of the release that deploys it (0 if the service is not deployed
-        yet). Raises BadRequest, CannotDecrypt.
+        yet). A setting that is a secret stays one until it is removed. Raises BadRequest, CannotDecrypt.
 
         With `if_changed`, a call that gives the same values as the previous `if_changed` call does nothing and returns
         (0, 0). Secrets cannot be read back for this comparison, so one salted hash of all given secrets is stored.
@@ -236,6 +237,9 @@ class Deployments:
         versions = await store.settings_versions(owner)
         current = versions.get(await self.configured(owner))
         old_values = {} if current is None else current.values
+        # The newest version counts too: a new secret is only there if its release has been rolled back.
+        newest_values = versions[max(versions)].values if versions else {}
+        given = keeping_secrets(given, old_values, newest_values)
 
         public_key, steps = await self._public_key_for_secrets(owner, group, old_values, given)
         has_new_key = bool(steps)  # then even unchanged secrets must be encrypted again
@@ -542,6 +546,13 @@ class Deployments:
                     version = "" if last_yielded is None else last_yielded.version
                     yield Deployment(number, version, DeploymentStatus.FAILED, at_ms, at_ms, "the service was removed")
                     return
+
+    async def with_output(self, deployment: Deployment) -> Deployment:
+        """`deployment` with the last output of its failure in `log`. For a service with secrets the store has only a
+        note there, so this asks the host, which needs the permission to read the service's logs. Raises Forbidden,
+        CannotDecrypt.
+        """
+        return msgspec.structs.replace(deployment, log=await with_withheld_output(self._client, deployment.log))
 
     async def successor(self, name: str, number: int, settings: Collection[str] = ()) -> int:
         """Find a newer release that includes the change made by the release `number`. Returns the number of the newest

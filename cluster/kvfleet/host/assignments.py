@@ -109,6 +109,7 @@ class AssignmentSync:
             client,
             self._file,
             self._keys,
+            host=agent.name,
             user=user,
             refusal=lambda name, release: self._status.refuses(agent.name, name, release),
             on_result=self._wakeup.set,
@@ -194,7 +195,7 @@ class AssignmentSync:
     def _redact(self, instance: ServiceInstance, problem: str) -> str:
         state = self._file.state
         assigned = state.run.tasks.get(instance.id) or state.ending.get(instance.id)
-        return problem if assigned is None else self._preparer.redact(assigned.key, problem)
+        return problem if assigned is None else self._preparer.output.check_problem(assigned.key, instance.id, problem)
 
     async def _run(self) -> None:
         while True:
@@ -443,6 +444,7 @@ class AssignmentSync:
             )
 
         task_dir = self._runner.supervisor.task_dir
+        responses = self._logs.responses(deployed, task_dir, self._preparer.output.withheld)
         other_ids = {*self._local, *(instance.id for instance in self._agent.instances)} - deployed.keys()
         taken_ids = sorted(instance_id for instance_id in other_ids if _DEPLOYED_INSTANCE_ID.fullmatch(instance_id))
         return msgspec.structs.replace(
@@ -450,7 +452,7 @@ class AssignmentSync:
             prepared=dict(self._preparer.results),
             tasks=tasks,
             taken=tuple(taken_ids),
-            said=self._logs.responses(deployed, task_dir) | self._followers.batches(deployed, task_dir),
+            said=responses | self._followers.batches(deployed, task_dir),
             heard=state.revision,
             jobs=self._one_offs.statuses(),
         )

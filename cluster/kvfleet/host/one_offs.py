@@ -158,7 +158,7 @@ class OneOffJobs:
                 statuses[key] = _job_status(process)
                 if process.state == "ended" and process.code != 0:
                     lines = [line.decode(errors="replace") for line in last_lines(task_dir, limits.FLEET_JOB_LOG_LINES)]
-                    log = tuple(self._preparer.redact(key, line) for line in lines)
+                    log = self._preparer.output.lines(key, "release", lines)
                     statuses[key] = msgspec.structs.replace(statuses[key], log=log)
         return statuses | {key: JobStatus(problem=problem) for key, problem in self._start_errors.items()}
 

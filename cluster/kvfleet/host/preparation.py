@@ -21,6 +21,7 @@ from kvfleet.deploy.releases import Release, validate_spec
 from kvfleet.deploy.sealing import CannotDecrypt
 from kvfleet.host.host_keys import HostKeys
 from kvfleet.host.local_state import StateFile
+from kvfleet.host.output_filter import OutputFilter
 from kvfleet.host.release_dirs import ReleaseDirs
 from kvfleet.process.program import Program, Task, User, build_task, resolve_user
 from kvfleet.process.trust import check_user
@@ -37,7 +38,7 @@ _SETTINGS_FILES_DIR: Final = "files"
 _RELEASES_DIR: Final = "releases"
 _RETRY_S: Final = 30.0
 _SERVICE_KEY_TIMEOUT_S: Final = 20.0
-_REDACTED: Final = "***"
+_INSTALLATION_FAILED: Final = "the installation or the build command has failed"
 
 
 class ReleasePreparer:
@@ -49,6 +50,7 @@ class ReleasePreparer:
         file: StateFile,
         keys: HostKeys,
         *,
+        host: str,
         user: str,
         refusal: Callable[[str, Release], str],
         on_result: Callable[[], None],
@@ -70,6 +72,7 @@ class ReleasePreparer:
         self._release_dirs = ReleaseDirs(directory / _RELEASES_DIR)
         self._releases_on_disk: set[str] = set()  # those that the last `remove_unused` has kept
         self._settings: dict[str, dict[str, str]] = {}  # the decrypted settings of each release
+        self.output = OutputFilter(host, file, lambda key: self._settings.get(key))
 
         # The dictionaries are by release key.
         self._tasks = Tasks("preparation of releases", essential=True)
@@ -175,25 +178,6 @@ class ReleasePreparer:
             await asyncio.to_thread(self._release_dirs.remove_unused, self._paths_in_use(self._release_dir))
         self._releases_on_disk = releases
 
-    def redact(self, key: str, line: str) -> str:
-        """Mask the release's secrets in a line of its output, and truncate the line so that it can be stored in the
-        host's status.
-        """
-        state = self._file.state
-        if not state.releases[key].config:
-            return truncate_line(line)
-        settings = self._settings.get(key)
-        configuration = state.configuration(key)
-        if settings is None or configuration is None:
-            return _REDACTED  # a restarted agent does not decrypt the secrets of a release that is stopping
-
-        names = [name for name, value in configuration.values.items() if value.encrypted]
-        secrets = {secret_line for name in names for secret_line in settings[name].splitlines()}
-        secrets = {secret_line for secret_line in secrets if len(secret_line.strip()) >= limits.FLEET_MASKED_CHARS_MIN}
-        for secret in sorted(secrets, key=len, reverse=True):  # longest first: one secret may be a prefix of another
-            line = line.replace(secret, _REDACTED)
-        return truncate_line(line)
-
     # -- preparation
 
     async def _prepare(self, key: str) -> None:
@@ -202,12 +186,14 @@ class ReleasePreparer:
             await self._install_release(key)
         except (KvError, LocalError, OSError) as error:
             lines = (str(error) or type(error).__name__).splitlines()
-            if key in self._settings:
-                problem = "\n".join(self.redact(key, line) for line in lines)
-            else:  # no secret has been decrypted, so the error cannot contain one
-                problem = "\n".join(truncate_line(line) for line in lines)
+            headline = truncate_line(lines[0])
+            problem = "\n".join(map(truncate_line, lines))
+            # Only this error has the output of programs, which get the settings once these are decrypted.
+            if isinstance(error, CannotInstall) and key in self._settings and self.output.withholds(key):
+                headline = self.output.mask(key, lines[0])
+                problem = "\n".join([_INSTALLATION_FAILED, *self.output.lines(key, "preparation", lines)])
             if self._logged_problems.get(key) != problem:
-                log.warning("cannot prepare", release=key, problem=problem.partition("\n")[0])
+                log.warning("cannot prepare", release=key, problem=headline)
         except Exception as error:
             problem = f"internal error in the agent: {type(error).__name__}"
             if self._logged_problems.get(key) != problem:

@@ -84,7 +84,7 @@ class TaskStatusBuilder:
         return msgspec.structs.replace(
             status,
             failed=crashing and task_id not in self._exits_before_ready,
-            problem=self._preparer.redact(assigned.key, problem) if problem else "",
+            problem=truncate_line(problem),
             log=self._last_lines(task_id, assigned.key, process.exits),
         )
 
@@ -97,6 +97,6 @@ class TaskStatusBuilder:
         read_at, exits_at_read, lines = self._logs.get(task_id, (-_LOG_REFRESH_S, 0, ()))
         if exits != exits_at_read or (task_id not in self._exits_before_ready and now >= read_at + _LOG_REFRESH_S):
             tail = last_lines(self._runner.supervisor.task_dir(task_id), limits.FLEET_ERROR_LOG_LINES)
-            lines = tuple(self._preparer.redact(key, line.decode(errors="replace")) for line in tail)
+            lines = self._preparer.output.lines(key, task_id, [line.decode(errors="replace") for line in tail])
             self._logs[task_id] = now, exits, lines
         return lines

@@ -48,9 +48,7 @@ def _belongs_in_backend(instance: ServiceInstance) -> bool:
     """Whether an instance belongs in its service's backend: it must be valid and, if it is deployed, have a route.
     While a deployment adds or removes the route, only some instances have one.
     """
-    has_release = {"release", "version"} <= instance.metadata.keys()
-    is_deployed = has_release and instance.id.startswith(f"{instance.service_name}-")
-    return _is_valid_instance(instance) and (not is_deployed or "route" in instance.metadata)
+    return _is_valid_instance(instance) and (not instance.is_deployed or "route" in instance.metadata)
 
 
 def route_from_instances(service: Service) -> Route | None:

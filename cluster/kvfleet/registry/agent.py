@@ -120,11 +120,13 @@ class Agent:
         self.components: list[Component] = []
         """The other components of this host, each with its problem, if any."""
         self.redact: Callable[[ServiceInstance, str], str] = _default_redaction
-        """Removes secrets from the reason why an instance is unhealthy, before that is kept or published."""
+        """Removes secrets from the reason why an instance is unhealthy, before that is kept or published. What the
+        instance itself has said begins on the reason's second line.
+        """
 
         self._client = client
         self._directory = directory
-        self._writer = EventWriter(client, SERVICES_STREAM)
+        self.event_writer = EventWriter(client, SERVICES_STREAM)
         self._state = AgentState(uuid.uuid4().hex)
 
         # By instance id.
@@ -228,6 +230,11 @@ class Agent:
         """Whether the instances that were last written to the store are the ones currently registered on this host."""
         return self._state.published.instances.keys() == self._state.instances.keys()
 
+    def is_registered(self, instance: ServiceInstance) -> bool:
+        """Whether registering `instance` would change nothing."""
+        before = self._state.instances.get(instance.id)
+        return before is not None and _is_same_registration(before, instance)
+
     async def register(self, instance: ServiceInstance, *, trusted: bool = False) -> ServiceInstance:
         """Register an instance, replacing any with the same id, and return it as registered. `trusted` means that the
         instance comes from this host's own configuration; only then may its health check run a command. Raises
@@ -244,7 +251,7 @@ class Agent:
         before = self._state.instances.get(instance.id)
         if before is None and len(self._state.instances) >= limits.FLEET_INSTANCES_MAX:
             raise Overloaded(f"{limits.FLEET_INSTANCES_MAX} instances are registered on this host already")
-        if before is not None and _is_same_registration(before, instance):
+        if self.is_registered(instance):
             await self._retry_save()  # the first registration may not have reached the disk (rule 1)
             return self._with_current_health(instance.id)
 
@@ -295,7 +302,7 @@ class Agent:
             raise NotFound(f"no instance {instance_id!r} is registered on {self.name}")
         if instance.check.kind != "ttl":
             raise BadRequest(f"{instance_id} is not checked by heartbeats")
-        self._record_check(instance_id, problem)
+        self._record_check(instance_id, problem and f"\n{problem}")  # all of it is the instance's output
         self._heartbeats[instance_id].set()
 
     def record_exit(self, instance_id: str, problem: str, restarts: int = 0) -> None:
@@ -429,7 +436,7 @@ class Agent:
         unchanged = txn.mod_revision(table.key(self.name)) == published.revision
         try:
             events = change_events(self.name, None if entry is None else entry.row, row)
-            result = await self._writer.write([holds_lease, unchanged], [table.step(self.name, row)], events)
+            result = await self.event_writer.write([holds_lease, unchanged], [table.step(self.name, row)], events)
         except (KvError, LocalError):
             self._changed.set()  # so that the next call tries again
             raise
@@ -579,11 +586,9 @@ def saved_address(directory: Path, name: str) -> str:
 
 def _default_redaction(instance: ServiceInstance, problem: str) -> str:
     """Replace the check failure message of a deployed instance with a generic one. The original message might contain
-    secrets. They cannot be masked yet, because after a restart of the agent, health checks resume before the secrets
-    are loaded.
+    secrets. After a restart of the agent, health checks resume before it is known which releases have any.
     """
-    is_deployed = {"release", "version"} <= instance.metadata.keys()
-    return "fails its health check" if is_deployed else problem
+    return "fails its health check" if instance.is_deployed else problem
 
 
 def _is_same_registration(before: ServiceInstance, new: ServiceInstance) -> bool:

@@ -124,7 +124,9 @@ class HealthChecker:
             await self._http.close()
 
     async def run_check(self, instance: ServiceInstance) -> str | None:
-        """Run the instance's check; return the reason for a failure, or None if it passes."""
+        """Run the instance's check; return the reason for a failure, or None if it passes. Text that comes from the
+        instance begins on the reason's second line.
+        """
         check = instance.check
         async with self._semaphore:
             try:
@@ -143,7 +145,7 @@ class HealthChecker:
                     return await _explain_refusal(instance)
                 if code is not None:
                     return os.strerror(code)
-                return str(error) or type(error).__name__
+                return f"{type(error).__name__}:\n{error}"  # it may quote an invalid response
 
     async def _get(self, instance: ServiceInstance) -> str | None:
         if self._http is None:
@@ -158,7 +160,7 @@ class HealthChecker:
             async with self._http.get(url, headers=probe.headers, allow_redirects=False) as response:
                 if not 200 <= response.status < 400:
                     text = (await response.content.read(_OUTPUT_BYTES_MAX)).decode(errors="replace")
-                    return f"GET {path}: {response.status} {response.reason}: {text}"
+                    return f"GET {path}: {response.status}\n{response.reason}: {text}"
                 location = urlsplit(response.headers.get("Location", "") if response.status >= 300 else "")
 
             # Most redirects pass the check. One to the same page over HTTPS fails, and one that adds "/" is followed.
@@ -214,7 +216,7 @@ async def _run_command_check(instance: ServiceInstance) -> str | None:
 
     if status == 0:
         return None
-    return f"{instance.check.command[0]} ended with {status}: {output.decode(errors='replace')}"
+    return f"{instance.check.command[0]} ended with {status}:\n{output.decode(errors='replace')}"
 
 
 def truncate_line(text: str) -> str:

@@ -106,6 +106,11 @@ class ServiceInstance(msgspec.Struct, frozen=True, omit_defaults=True):
     restarts: int = 0
 
     @property
+    def is_deployed(self) -> bool:
+        """Whether it has the id and the metadata of an instance that a deployment has started."""
+        return {"release", "version"} <= self.metadata.keys() and self.id.startswith(f"{self.service_name}-")
+
+    @property
     def healthy(self) -> bool:
         """Whether the instance should get requests, according to the last report of its host."""
         return self.health_status.status is HealthState.HEALTHY and not self.maintenance

@@ -309,7 +309,7 @@ def test_config_run_logs_restart_and_drain_commands_work(host: DeployHost) -> No
         assert shape_of(printed) == ELSEWHERE[command or " ".join(arguments[:2])]
         return printed
 
-    host.kv("config", "set", "web", "LEVEL=info")
+    host.kv("config", "set", "web", "LEVEL=very high")
     wait_for(lambda: "public_key" in host.kv("get", "fleet/status/", "--prefix", "--level", "quorum", code=None))
     (host.directory / ".env").write_text("LEVEL='very high'\nPASSWORD=hunter2\nPORT=1\n")
     host.kv("config", "set", "web", "--env-file", ".env")

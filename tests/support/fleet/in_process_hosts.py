@@ -61,13 +61,15 @@ class InProcessHost:
         return {task: status.pid for task, (status, _) in self.runner.tasks().items() if status.state != "ended"}
 
 
-def stored_values(node: HttpFixture) -> bytes:
+def stored_values(node: HttpFixture, *, with_logs: bool = False) -> bytes:
     """All values that were ever put into the store, joined.
 
-    `TaskStatus.log` is removed, because an instance reports its last lines of output there until it is ready.
+    Without `with_logs`, `TaskStatus.log` is removed, because an instance without secrets reports its last lines of
+    output there until it is ready.
     """
     values = (record_of(after).value for _, _, after, _, _ in node.store.machine.changes(0, 100_000) if after)
-    return re.sub(rb'"log":\[.*?\]', b"", b"\n".join(values))
+    joined = b"\n".join(values)
+    return joined if with_logs else re.sub(rb'"log":\[.*?\]', b"", joined)
 
 
 @pytest.fixture
