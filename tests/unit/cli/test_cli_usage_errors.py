@@ -223,7 +223,7 @@ def test_hints_name_only_existing_commands_and_options() -> None:
     [
         "put color red --if-value blue",
         "put -x color red",
-        "import file --dry-run",
+        "import file --preview",
         "get k -x",
         "du --deep",
         "lock n -x -- true",
