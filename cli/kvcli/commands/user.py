@@ -1,6 +1,5 @@
 """`kv user`: manage users and their roles."""
 
-import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -20,6 +19,7 @@ from kvcli.parsing.seconds import Seconds
 from kvstore import limits
 from kvstore.model.auth import CONSUME, DELETE, LEASE, PUBLISH, READ, ROOT, SUBSCRIBE, WATCH, WRITE, is_name, verb_names
 from kvstore.model.primitives import database_prefix
+from kvstore.util.shell import shell_line
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient
@@ -143,7 +143,7 @@ def admit(name: str, out: Path | None, redis_db: tuple[int, ...], yes: bool, **p
         output.message(f"{name!r} has the role {role!r}; the user existed, and keeps its password")
     else:
         output.message(f"{name!r} has the role {role!r}. Copy {folder} to the application, and set there:")
-        output.continued(f"KV_CONFIG={shlex.quote(str(profile))}")
+        output.continued(f"KV_CONFIG={shell_line(profile)}")
         if redis_db:
             password_file = folder / application_profile.PASSWORD
             output.continued(f"Redis clients log in as {name}, with the password in {password_file}")

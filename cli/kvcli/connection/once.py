@@ -1,6 +1,5 @@
 """Idempotency keys for the writes of commands, so that a write with an unknown outcome can be retried safely."""
 
-import shlex
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
@@ -10,6 +9,7 @@ import click
 from kvcli.connection.level import level_option
 from kvcli.exit_codes import has_unknown_outcome, of_write
 from kvstore.errors import CannotConnect, KvError, LocalError
+from kvstore.util.shell import shell_line
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -63,11 +63,11 @@ def idempotent(idempotency_key: str | None) -> Iterator[str]:
 
 def _unknown_outcome_hint(name: str) -> str:
     return (
-        f"To retry safely, repeat the command with --idempotency-key {shlex.quote(name)}: "
+        f"To retry safely, repeat the command with {shell_line('--idempotency-key', name)}: "
         "it is applied only once and returns the original result."
     )
 
 
 def _wait_hint(name: str) -> str:
-    repeated = f"repeat the command with --idempotency-key {shlex.quote(name)}"
+    repeated = f"repeat the command with {shell_line('--idempotency-key', name)}"
     return f"To wait for the other members, {repeated}: nothing is applied twice."

@@ -3,7 +3,6 @@
 import asyncio
 import fcntl
 import os
-import shlex
 import signal
 import socket
 import subprocess
@@ -53,6 +52,7 @@ from kvfleet.registry.rows import Roles
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest
 from kvstore.util import secret_files
+from kvstore.util.shell import shell_line
 from kvstore.util.tasks import on_essential_failure
 
 log = structlog.get_logger("kvfleet")
@@ -138,7 +138,7 @@ def _check_task_owners(directory: Path) -> None:
     if foreign := Supervisor(directory / TASKS_DIR).foreign_tasks():
         raise InvalidSettings(
             f"{', '.join(foreign)}: still running as the user of an earlier agent. Stop these processes as root, and "
-            f"start the agent again: kv agent --data-dir {shlex.quote(str(directory.absolute()))} --stop"
+            f"start the agent again: {shell_line('kv', 'agent', '--data-dir', directory.absolute(), '--stop')}"
         )
 
 

@@ -49,6 +49,7 @@ from kvstore.storage.snapshots import (
     snapshot_paths,
 )
 from kvstore.util import foreign_files
+from kvstore.util.shell import shell_line
 
 _CORRUPT_BACKUP_ADVICE: Final = "This backup cannot be used. Take an older one, or save it again."
 _NEWER_VERSION_ADVICE: Final = "A newer version of kvstore has written this backup: use that version, or a later one."
@@ -103,7 +104,7 @@ def backup_path(disk: Disk, path: str) -> str:
     if not snapshots or set(disk.list(path)) - _IGNORED_FILE_NAMES != {IDENTITY_FILE, _SNAPSHOTS_DIRECTORY}:
         raise NotABackup(
             f"{path} is neither a backup nor an unused result of 'kv member recover'. If it is the data directory of a "
-            f"node, first run: kv member recover {path} --data-dir NEW_DIR"
+            f"node, first run: {shell_line('kv', 'member', 'recover', path, '--data-dir', 'NEW_DIR')}"
         )
     return snapshots[-1]
 
