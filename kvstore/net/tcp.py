@@ -6,6 +6,7 @@ A transport that has no real socket, such as a simulated one, answers for itself
 
 import asyncio
 import fcntl
+import os
 import select
 import socket
 import sys
@@ -26,8 +27,8 @@ class TcpState(Protocol):
     def peer_has_closed(self) -> bool:
         """Whether the peer has closed the connection, even if some of its data is still unread."""
 
-    def was_reset(self) -> bool:
-        """Whether the connection has failed. A transport that no longer reads does not notice that."""
+    def take_error(self) -> OSError | None:
+        """Why the connection has failed, reported once. A transport that no longer reads does not notice a failure."""
 
 
 def tcp_state(transport: asyncio.BaseTransport) -> TcpState:
@@ -66,5 +67,6 @@ class _SocketState:
         poller.register(self._socket, getattr(select, "POLLRDHUP", 0))
         return bool(poller.poll(0))
 
-    def was_reset(self) -> bool:
-        return bool(self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
+    def take_error(self) -> OSError | None:
+        number = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        return OSError(number, os.strerror(number)) if number else None

@@ -151,7 +151,7 @@ class InProcessStore:
         metrics = Metrics()
         options: dict[str, Any] = {"listen": (_HOST, 0), "gate": authenticator, "shutdown_s": 0.0, "drain_s": 0.0}
         self._http = FaultyHttpServer(node, metrics, **options)
-        self._redis = _RedisServer(node, metrics, **options)
+        self._redis = RedisServer(node, metrics, **options)
         for server in (self._http, self._redis):
             await server.start()
             self._exit_stack.push_async_callback(server.close)
@@ -182,7 +182,6 @@ class InProcessStore:
             if not self._node.machine.collections.handouts:
                 return
             await asyncio.sleep(_POLL_S)
-            self._redis.confirm_pops()
 
     async def _clear(self) -> None:
         machine = self._node.machine
@@ -223,13 +222,6 @@ class _AdjustableClock:
 
     def wall_us(self) -> int:
         return self._wall_offset_us + int(self.monotonic() * 1e6)
-
-
-class _RedisServer(RedisServer):
-    def confirm_pops(self) -> None:
-        """See `Connection.confirm_pops`."""
-        for connection in list(self._connections):
-            connection.confirm_pops()
 
 
 class _NoPeers:

@@ -46,6 +46,8 @@ class SimSocket(asyncio.Transport):
         super().__init__()
         self.address = address
         self.vanished = False
+        self.transmitted = bytearray()
+        """The bytes that the kernel has sent, whether or not they were received."""
         self._loop = loop
         self._wire = wire
         self._rng = rng
@@ -82,6 +84,11 @@ class SimSocket(asyncio.Transport):
     def disconnected(self) -> bool:
         """Whether the transport has seen the end of the connection, or of its input."""
         return self._closed or self._eof_reported
+
+    @property
+    def was_reset(self) -> bool:
+        """Whether a reset has arrived with no FIN before it."""
+        return isinstance(self._error, ConnectionResetError)
 
     def has_unread_data(self) -> bool:
         """Whether the kernel holds data that the process has not read."""
@@ -170,9 +177,9 @@ class SimSocket(asyncio.Transport):
         """Whether a FIN or a reset has arrived, even behind unread data."""
         return self._fin_received or self._error is not None
 
-    def was_reset(self) -> bool:
-        """Whether the connection has broken."""
-        return self._error is not None
+    def take_error(self) -> OSError | None:
+        """Why the connection has broken."""
+        return self._error
 
     # -- the transport's work, on the loop of its process
 
@@ -219,6 +226,7 @@ class SimSocket(asyncio.Transport):
             if self._rng.random() < _SPLIT_CHANCE:
                 size = self._rng.randint(1, size)
             self._unacknowledged += size
+            self.transmitted += buffer[:size]
             self._send(self.other._on_segment, bytes(buffer[:size]))
             del buffer[:size]
 
@@ -298,7 +306,7 @@ class SimSocket(asyncio.Transport):
             self._poll_soon()
 
     def _on_reset(self) -> None:
-        self._fail(errno.ECONNRESET)
+        self._fail(errno.EPIPE if self._fin_received else errno.ECONNRESET)  # as on Linux
 
     def _fail(self, number: int) -> None:
         self._error = OSError(number, os.strerror(number))

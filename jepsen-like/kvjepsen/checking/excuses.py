@@ -103,8 +103,13 @@ class Excuse(Enum):
     OWN_MASTER = "follower named itself as the master", "If it knows no such address, it names itself", _SENTINEL
     FORGOTTEN_DELETE = "few tombstones left out with WATCH", "a dropped tombstone can count too", _WATCH
     UNCHANGED_KEY = "EXEC aborted without a change", "Other writes that change nothing may count", _WATCH
-    POPPED_TWICE = "job taken again after a fault", "after a failure **an element can be popped twice**", _POPS
-    RETURNED_POP = "pop checked only in a transaction", "It returns to its place if the connection is reset", _POPS
+    POPPED_TWICE = "job taken again after a fault", "**an element can be popped twice**", _POPS
+    RETURNED_POP = "pop checked only in a transaction", "Otherwise the element returns to its place", _POPS
+    RESET_WORKER = (
+        "job lost with a worker that reset its connection",
+        "resets the connection after the reply has left",
+        _POPS,
+    )
 
     def __init__(self, label: str, sentence: str, section: str = NOT_PROMISED) -> None:
         self.label = label

@@ -5,7 +5,7 @@ named `final` pops jobs until the queue stays empty. The kinds of finding:
 
     lost         acknowledged, and never taken
     unexpected   taken, though it was refused or never enqueued
-    repeated     taken again, though no fault was injected between a minute before the first take and the repeat
+    repeated     taken again, though no fault was injected between a minute before the earlier take and 2 s after it
 """
 
 from dataclasses import dataclass
@@ -16,6 +16,7 @@ from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import FINAL, History, Operation
 
 _FAULT_EFFECT_NS: Final = 60 * 10**9
+_FINAL_AFTER_NS: Final = 2 * 10**9  # a reply's acknowledgement and its commit, on a loaded machine
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,4 +66,5 @@ def check(history: History) -> Jobs:
 
 def _fault_explains_repeat(history: History, previous: Operation, repeat: Operation) -> bool:
     since_ns = (previous.t_ns or 0) - _FAULT_EFFECT_NS
-    return any(fault.i < repeat.ended and (fault.t_ns or 0) >= since_ns for fault in history.faults)
+    until_ns = (previous.ended_ns or 0) + _FINAL_AFTER_NS
+    return any(fault.i < repeat.ended and since_ns <= (fault.t_ns or 0) <= until_ns for fault in history.faults)

@@ -41,7 +41,7 @@ def pop_unacknowledged() -> Patch:
     init = Deliveries.__init__
 
     def without_acknowledgements(self: Deliveries, handouts: Any, loop: Any, output: Any, tcp: Any) -> None:
-        blind: Any = SimpleNamespace(unacknowledged_bytes=lambda: 0, was_reset=tcp.was_reset)
+        blind: Any = SimpleNamespace(unacknowledged_bytes=lambda: 0, take_error=tcp.take_error)
         init(self, handouts, loop, output, blind)
 
     return mock.patch.object(Deliveries, "__init__", without_acknowledgements)

@@ -8,10 +8,10 @@ level 13. For that it is named by a session of this node.
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore import limits, write_failures
-from kvstore.errors import Discarded, IdempotencyConflict, IdempotencyExpired, KvError, NoLeader, NoQuorum
+from kvstore.errors import Discarded, IdempotencyConflict, IdempotencyExpired, KvError, NoLeader, NoQuorum, Overloaded
 from kvstore.model import commands
 from kvstore.model.commands import Op
 from kvstore.model.features import COLLECTIONS, DEADLINES
@@ -25,6 +25,14 @@ from kvstore.util.request_context import client_has_left, detach_from_client
 from kvstore.util.tasks import Tasks
 
 _TRANSIENT_ERRORS: Final = (NoLeader, NoQuorum, Discarded, SessionFull)
+
+
+class _Patience(NamedTuple):
+    """How long a batch is retried. After `deadline`, each attempt has `attempt_s`."""
+
+    deadline: float
+    attempt_s: float
+    keeps_waiting: Callable[[], bool]
 
 
 class _Session:
@@ -69,16 +77,20 @@ class AtomicBatchWriter:
         level: Level = Level.QUORUM,
         auth_revision: int,
         timeout_s: float,
+        keeps_waiting: Callable[[], bool] = lambda: False,
     ) -> tuple[StepResult, ...] | None:
-        """Write an atomic batch and return its steps' results; None if a guard did not hold. Raises KvError."""
-        deadline = self._loop.time() + timeout_s
+        """Write an atomic batch and return its steps' results; None if a guard did not hold. Raises KvError.
+
+        If the outcome is unknown after `timeout_s`, the retries go on for as long as `keeps_waiting` returns True.
+        """
+        patience = _Patience(self._loop.time() + timeout_s, timeout_s, keeps_waiting)
         if self._store.machine.feature_level < DEADLINES:  # a time to live is a lease, which has a minimum
             steps = [with_ttl_at_least(step, limits.LEASE_TTL_MS_MIN) for step in steps]
 
         session = await self._usable_session(timeout_s / 2)
         if session is None:
             op = commands.checked(commands.atomic_batch(guards, steps), auth_revision)
-            return await self._write_with_retries(lambda: op, level, deadline)
+            return await self._write_with_retries(lambda: op, level, patience)
 
         session.used_s = self._loop.time()
         session.last += 1
@@ -90,7 +102,7 @@ class AtomicBatchWriter:
             return commands.checked(commands.atomic_batch(guards, steps, name), auth_revision)
 
         try:
-            return await self._write_with_retries(with_current_floor, level, deadline)
+            return await self._write_with_retries(with_current_floor, level, patience)
         except (IdempotencyExpired, IdempotencyConflict):
             if self._session is session:
                 self._session = None
@@ -99,26 +111,34 @@ class AtomicBatchWriter:
             del session.in_flight[sequence]
 
     async def _write_with_retries(
-        self, build: Callable[[], Op], level: Level, deadline: float
+        self, build: Callable[[], Op], level: Level, patience: _Patience, *, is_in_doubt: bool = False
     ) -> tuple[StepResult, ...] | None:
-        """Write `build()` until it succeeds, cannot safely be repeated, or `deadline` is near."""
+        """Write `build()` until it succeeds, cannot safely be repeated, or `patience` ends.
+
+        `is_in_doubt`: an earlier attempt has an unknown outcome.
+        """
+        is_overdue = False
         unknown_error: KvError | None = None  # of the last attempt that may have been applied
         while True:
             op = build()
             try:
-                timeout_s = max(deadline - self._loop.time(), limits.RETRY_REMAINING_S_MIN)
+                left_s = patience.attempt_s if is_overdue else patience.deadline - self._loop.time()
+                timeout_s = max(left_s, limits.RETRY_REMAINING_S_MIN)
                 result = (await self._store.write(op, level=level, timeout_s=timeout_s)).result
                 return unpack_results(result.detail) if result.conditions_held else None
             except KvError as error:
                 if error.outcome == "unknown":
                     unknown_error = error
+                    is_in_doubt = True
                     may_retry = commands.is_repeatable(op) and not isinstance(error, IdempotencyExpired)
                 else:
-                    may_retry = isinstance(error, _TRANSIENT_ERRORS)
+                    # An overloaded node's refusal would otherwise leave an earlier attempt in doubt for good.
+                    may_retry = isinstance(error, _TRANSIENT_ERRORS) or (is_in_doubt and isinstance(error, Overloaded))
 
                 # Of the errors that are retried, only a full session has nothing to do with a failover.
                 has_failed_over = unknown_error is not None or not isinstance(error, SessionFull)
-                if not may_retry or self._loop.time() + limits.ATOMIC_BATCH_RETRY_S >= deadline:
+                is_overdue = self._loop.time() + limits.ATOMIC_BATCH_RETRY_S >= patience.deadline
+                if not may_retry or (is_overdue and not (is_in_doubt and patience.keeps_waiting())):
                     if unknown_error is not None and error.outcome == "not_applied":
                         raise unknown_error from None  # a refusal says nothing about an earlier attempt
                     raise error from None
@@ -127,10 +147,10 @@ class AtomicBatchWriter:
             if has_failed_over and client_has_left():  # it could overwrite what that client has written since (WG1)
                 if unknown_error is None:
                     raise write_failures.error(write_failures.NOT_REPEATED)
-                return await self._tasks.start(self._withdraw(op, level, deadline, unknown_error), awaited=True)
+                return await self._tasks.start(self._withdraw(op, level, patience, unknown_error), awaited=True)
 
     async def _withdraw(
-        self, op: Op, level: Level, deadline: float, unknown_error: KvError
+        self, op: Op, level: Level, patience: _Patience, unknown_error: KvError
     ) -> tuple[StepResult, ...] | None:
         """Find the outcome of the abandoned batch `op` without applying it. Raises `unknown_error` if that fails.
 
@@ -141,10 +161,10 @@ class AtomicBatchWriter:
         empty = commands.checked(commands.atomic_batch((), (), commands.plain(op).token), self.auth_revision)
         try:
             try:
-                await self._write_with_retries(lambda: empty, Level.QUORUM, deadline)
+                await self._write_with_retries(lambda: empty, Level.QUORUM, patience, is_in_doubt=True)
             except IdempotencyConflict:
                 # The batch was first, so repeating it only fetches its stored result.
-                return await self._write_with_retries(lambda: op, level, deadline)
+                return await self._write_with_retries(lambda: op, level, patience, is_in_doubt=True)
         except KvError:
             raise unknown_error from None
         raise write_failures.error(write_failures.NOT_REPEATED)  # the empty batch was first

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Final, TypeVar
 
 from kvstore import limits
-from kvstore.errors import KvError, NoLeader, NoQuorum
+from kvstore.errors import KvError
 from kvstore.model.steps import Release, Return
 from kvstore.node import queries
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
@@ -124,8 +124,8 @@ class Handouts:
     """Reports to the cluster whether popped elements have reached their clients.
 
     The store keeps a popped element, called a hand-out, until its delivery is confirmed. This class drops delivered
-    elements and requeues undelivered ones, in the background and in batches. If that fails, the elements return to
-    their queue when the hand-out's lease ends.
+    elements and requeues undelivered ones, in the background and in batches. If that keeps failing, the elements
+    return to their queue when the hand-out's lease ends.
     """
 
     def __init__(self, writer: AtomicBatchWriter, loop: asyncio.AbstractEventLoop) -> None:
@@ -161,13 +161,9 @@ class Handouts:
         writer = self._writer
         try:
             await writer.write((), steps, auth_revision=writer.auth_revision, timeout_s=limits.HANDOUT_WRITE_S_MAX)
-        except KvError as error:
-            # If this node is cut off, the client's commands have failed too, and job libraries then drop the job that
-            # they have just popped. So it is not released later, but returns when its lease ends.
-            cut_off = isinstance(error, NoLeader | NoQuorum) or error.outcome == "unknown"
+        except KvError:
             # Repeating is harmless. Nothing is popped while this fails, so the backlog does not grow.
             for step in steps:
-                if isinstance(step, Return) or not cut_off:
-                    self._unsettled[type(step)] += step.handouts
+                self._unsettled[type(step)] += step.handouts
             return False
         return True

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from kvstore import limits
 from kvstore.model.commands import NO_LEASE
 from kvstore.redis.command import integer, options, upper, value_of
-from kvstore.redis.commands.rows import at_least, one_of, rows_of
+from kvstore.redis.commands.rows import ADDS, OTHER_REPLY, at_least, one_of, rows_of
 from kvstore.redis.commands.strings import clamped_range, padded
 from kvstore.redis.transactions.view import View
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_large
@@ -280,7 +280,17 @@ _WHOLE: Final = "See Parts of strings."
 
 COMMANDS: Final = (
     _row("GETBIT", 3, getbit, "read", "One bit of a string.", since="2.2.0"),
-    _row("SETBIT", 4, setbit, "read write", "Sets one bit.", differs=_WHOLE, since="2.2.0", blind=False),
+    _row(
+        "SETBIT",
+        4,
+        setbit,
+        "read write",
+        "Sets one bit.",
+        differs=_WHOLE,
+        since="2.2.0",
+        blind=False,
+        repetition=OTHER_REPLY,
+    ),
     _row("BITCOUNT", -2, bitcount, "read", "The number of bits that are set.", since="2.6.0"),
     _row("BITPOS", -3, bitpos, "read", "The position of the first 0 or 1.", since="2.8.7"),
     _row(
@@ -304,6 +314,7 @@ COMMANDS: Final = (
         needs_for=_bitfield_needs,
         since="3.2.0",
         blind=False,
+        repetition=ADDS,
     ),
     _row("BITFIELD_RO", -2, bitfield_ro, "read", "Reads integers within a string.", since="6.0.0"),
 )

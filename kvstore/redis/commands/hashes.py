@@ -5,7 +5,19 @@ from typing import Final
 
 from kvstore.model import steps
 from kvstore.redis.command import integer, upper
-from kvstore.redis.commands.rows import add_decimals, array, listing, number, rows_of, sample, sample_reply, scan
+from kvstore.redis.commands.rows import (
+    ADDS,
+    OTHER_REPLY,
+    SAME,
+    add_decimals,
+    array,
+    listing,
+    number,
+    rows_of,
+    sample,
+    sample_reply,
+    scan,
+)
 from kvstore.redis.transactions.view import View
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, wrong_number
 from kvstore.redis.wire.replies import OK, Reply
@@ -90,12 +102,14 @@ def hscan(view: View, arguments: list[bytes]) -> Reply:
 _row: Final = rows_of("hash")
 
 COMMANDS: Final = (
-    _row("HSET", -4, hset, "write", "Sets fields."),
-    _row("HMSET", -4, hset, "write", "Sets fields."),
-    _row("HSETNX", 4, hsetnx, "write", "Sets a field if it is absent."),
-    _row("HDEL", -3, hdel, "write", "Deletes fields."),
-    _row("HINCRBY", 4, hincrby, "read write", "Adds an integer to a field."),
-    _row("HINCRBYFLOAT", 4, hincrbyfloat, "read write", "Adds a decimal number to a field.", blind=False),
+    _row("HSET", -4, hset, "write", "Sets fields.", repetition=OTHER_REPLY),
+    _row("HMSET", -4, hset, "write", "Sets fields.", repetition=SAME),
+    _row("HSETNX", 4, hsetnx, "write", "Sets a field if it is absent.", repetition=OTHER_REPLY),
+    _row("HDEL", -3, hdel, "write", "Deletes fields.", repetition=OTHER_REPLY),
+    _row("HINCRBY", 4, hincrby, "read write", "Adds an integer to a field.", repetition=ADDS),
+    _row(
+        "HINCRBYFLOAT", 4, hincrbyfloat, "read write", "Adds a decimal number to a field.", blind=False, repetition=ADDS
+    ),
     _row("HGET", 3, lambda view, arguments: hmget(view, arguments)[0], "read", "The value of a field."),
     _row("HMGET", -3, hmget, "read", "The values of several fields."),
     _row("HGETALL", 2, hgetall, "read", "All fields and values."),

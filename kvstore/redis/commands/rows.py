@@ -11,7 +11,7 @@ from typing import Any, Final
 from kvstore import limits
 from kvstore.errors import Overloaded
 from kvstore.model import steps
-from kvstore.redis.command import Client, Command, Served, integer, options, pattern, upper, value_of
+from kvstore.redis.command import Client, Command, Repetition, Served, integer, options, pattern, upper, value_of
 from kvstore.redis.transactions.view import Function, View
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_large
 from kvstore.redis.wire.replies import NIL_ARRAY, Paged, Pairs, Reply, Stepwise
@@ -23,6 +23,11 @@ ONE_KEY: Final = (1, 1, 1)
 TWO_KEYS: Final = (1, 2, 1)
 ALL_KEYS: Final = (1, -1, 1)
 NO_KEYS: Final = (0, 0, 0)
+# Short names for the column `repetition`.
+SAME: Final = Repetition.SAME
+OTHER_REPLY: Final = Repetition.OTHER_REPLY
+ADDS: Final = Repetition.ADDS
+
 POPS: Final = "read write"
 """The permissions of a command that removes elements and returns them."""
 

@@ -12,6 +12,7 @@ from kvstore.redis.command import INTEGER_MAX, integer, options, value_of
 from kvstore.redis.commands.rows import (
     ALL_KEYS,
     NO_KEYS,
+    OTHER_REPLY,
     POPS,
     TWO_KEYS,
     at_least,
@@ -297,8 +298,8 @@ _row: Final = rows_of("set")
 _STORES: Final = "read write delete"
 
 COMMANDS: Final = (
-    _row("SADD", -3, sadd, "write", "Adds members."),
-    _row("SREM", -3, srem, "write", "Removes members."),
+    _row("SADD", -3, sadd, "write", "Adds members.", repetition=OTHER_REPLY),
+    _row("SREM", -3, srem, "write", "Removes members.", repetition=OTHER_REPLY),
     _row("SPOP", -2, spop, POPS, "Pops random members.", blind=False),
     _row("SMOVE", 4, smove, POPS, "Moves a member to another set.", keys=TWO_KEYS, blind=False),
     _row("SMEMBERS", 2, smembers, "read", "All members."),

@@ -9,10 +9,13 @@ from typing import Any, Final, NamedTuple
 from kvstore import limits
 from kvstore.model import steps
 from kvstore.model.steps import SORTED_SET
-from kvstore.redis.command import integer, options, upper, value_of
+from kvstore.redis.command import Repetition, integer, options, upper, value_of
 from kvstore.redis.commands.rows import (
+    ADDS,
     NO_KEYS,
+    OTHER_REPLY,
     POPS,
+    SAME,
     blocking,
     count_of,
     counted_keys,
@@ -86,6 +89,11 @@ def _zadd_needs(arguments: Sequence[bytes]) -> str:
     """With INCR, the reply reveals the score."""
     flags, _ = _zadd_flags(arguments)
     return "read write" if "INCR" in flags else "write"
+
+
+def _zadd_repetition(arguments: Sequence[bytes]) -> Repetition:
+    flags, _ = _zadd_flags(arguments)
+    return ADDS if "INCR" in flags else OTHER_REPLY
 
 
 def zincrby(view: View, arguments: list[bytes]) -> Reply:
@@ -489,12 +497,22 @@ def _range(by: str, *, reverse: bool) -> Function:
 
 
 COMMANDS: Final = (
-    _row("ZADD", -4, zadd, "write", "Adds members or updates their scores.", needs_for=_zadd_needs),
-    _row("ZINCRBY", 4, zincrby, "read write", "Adds to a member's score."),
-    _row("ZREM", -3, zrem, "write", "Removes members."),
+    _row(
+        "ZADD",
+        -4,
+        zadd,
+        "write",
+        "Adds members or updates their scores.",
+        needs_for=_zadd_needs,
+        repetition=_zadd_repetition,
+    ),
+    _row("ZINCRBY", 4, zincrby, "read write", "Adds to a member's score.", repetition=ADDS),
+    _row("ZREM", -3, zrem, "write", "Removes members.", repetition=OTHER_REPLY),
     _row("ZREMRANGEBYRANK", 4, zremrangebyrank, "write", "Removes a range of ranks."),
-    _row("ZREMRANGEBYSCORE", 4, zremrangebyscore, "write", "Removes a range of scores."),
-    _row("ZREMRANGEBYLEX", 4, zremrangebylex, "write", "Removes a range of members.", blind=False),
+    _row("ZREMRANGEBYSCORE", 4, zremrangebyscore, "write", "Removes a range of scores.", repetition=OTHER_REPLY),
+    _row(
+        "ZREMRANGEBYLEX", 4, zremrangebylex, "write", "Removes a range of members.", blind=False, repetition=OTHER_REPLY
+    ),
     _row(
         "ZINTERSTORE",
         -4,
@@ -516,11 +534,20 @@ COMMANDS: Final = (
         keys_in=_destination_and_sources,
         blind=False,
     ),
-    _row("ZPOPMIN", -2, _pop(lowest=1), POPS, "Pops the members with the lowest scores."),
-    _row("ZPOPMAX", -2, _pop(lowest=0), POPS, "Pops the members with the highest scores."),
-    _row("ZMPOP", -4, zmpop, POPS, "Pops from the first of several sets.", keys=NO_KEYS, keys_in=counted_keys(1)),
-    _row("BZPOPMIN", -3, _blocking_pop(lowest=1), POPS, "Blocking ZPOPMIN.", **_BLOCKS),
-    _row("BZPOPMAX", -3, _blocking_pop(lowest=0), POPS, "Blocking ZPOPMAX.", **_BLOCKS),
+    _row("ZPOPMIN", -2, _pop(lowest=1), POPS, "Pops the members with the lowest scores.", repetition=SAME),
+    _row("ZPOPMAX", -2, _pop(lowest=0), POPS, "Pops the members with the highest scores.", repetition=SAME),
+    _row(
+        "ZMPOP",
+        -4,
+        zmpop,
+        POPS,
+        "Pops from the first of several sets.",
+        keys=NO_KEYS,
+        keys_in=counted_keys(1),
+        repetition=SAME,
+    ),
+    _row("BZPOPMIN", -3, _blocking_pop(lowest=1), POPS, "Blocking ZPOPMIN.", **_BLOCKS, repetition=SAME),
+    _row("BZPOPMAX", -3, _blocking_pop(lowest=0), POPS, "Blocking ZPOPMAX.", **_BLOCKS, repetition=SAME),
     _row(
         "BZMPOP",
         -5,
@@ -530,6 +557,7 @@ COMMANDS: Final = (
         keys=NO_KEYS,
         keys_in=counted_keys(2),
         served=blocking(SORTED_SET, timeout_at=1),
+        repetition=SAME,
     ),
     _row("ZRANGE", -4, zrange, "read", "A range of ranks, scores or members."),
     _row("ZREVRANGE", -4, _range(_BY_RANK, reverse=True), "read", "A range of ranks, descending."),

@@ -1,23 +1,23 @@
 """Decides whether a connection's client has received the elements that were popped for it.
 
-A pop is final only once the client's machine has acknowledged the whole reply. That does not show that the program has
-read it, so one of these must follow: the client sends more, it closes the connection in order, or the connection
-outlives the reply by REDIS_RECEIVED_AFTER_S.
+A pop is final once the client's machine has acknowledged the whole reply, or resets the connection after the reply has
+left. Jedis ends every connection with a reset, which overtakes the acknowledgement because the kernel delays that.
 
-The elements return to their queue if the connection is reset or lost before that, or if the reply stays unacknowledged
-for as long as the store holds them. The kernel resets a connection that is closed with unread data, so a killed worker
-is noticed at once.
+The elements return to their queue if the connection ends in any other way before that, or if the reply stays
+unacknowledged for as long as the store holds them.
 """
 
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore import limits
 from kvstore.net.tcp import TcpState
 from kvstore.node.datatypes.queues import Handouts
 from kvstore.redis.connections.output import Output
+
+_ACKNOWLEDGEMENT_POLL_S: Final = 0.02  # no event reports an acknowledgement
 
 
 class _SentReply(NamedTuple):
@@ -26,6 +26,7 @@ class _SentReply(NamedTuple):
     handouts: list[int]
     end: int
     written_s: float
+    was_awaited: bool  # the client was still connected when it was written
 
 
 class Deliveries:
@@ -44,32 +45,34 @@ class Deliveries:
         """The hand-outs whose reply is not written yet."""
         self.sent: deque[_SentReply] = deque()
 
-    def on_reply_written(self) -> None:
+    def on_reply_written(self, *, was_awaited: bool) -> None:
         """The replies of all pops so far were written."""
-        self.sent.append(_SentReply(self.popped.copy(), self._output.written_bytes, self._loop.time()))
+        self.sent.append(_SentReply(self.popped.copy(), self._output.written_bytes, self._loop.time(), was_awaited))
         self.popped.clear()
         if self._timer is None:
-            self._check_in(limits.REDIS_RECEIVED_AFTER_S)
+            self._timer = self._loop.call_later(_ACKNOWLEDGEMENT_POLL_S, self._poll)
 
     def on_sign_of_life(self) -> None:
-        """The client has sent more. That says nothing about a reply that was still on its way."""
-        self._release_acknowledged(written_by_s=self._loop.time())
+        """The client has sent data or a FIN, which carries its acknowledgements."""
+        self._release_acknowledged()
         if not self.sent:
             self._on_settled()
 
     def close_when_settled(self, close: Callable[[], None]) -> None:
-        """Call `close` once the fate of all replies is known: a closed socket tells nothing more.
-
-        If the client's FIN has crossed a reply, a reset follows it, so even an acknowledged reply waits for a moment.
-        """
+        """Call `close` once the fate of all replies is known: a closed socket tells nothing more."""
         self._close = close
-        if self.sent:
-            self._check_in(limits.REDIS_RESET_WAIT_S)
-        else:
+        if not self.sent:
             self._on_settled()
 
-    def requeue_all(self) -> None:
+    def on_failure(self, error: Exception | None = None) -> None:
         """The connection has failed. Also to be called for pops that complete after that."""
+        self._release_acknowledged()
+
+        # After a FIN, a reset is the answer to a reply that came too late. The kernel reports that one as EPIPE.
+        if isinstance(error, ConnectionResetError):
+            while self.sent and self.sent[0].was_awaited and self.sent[0].end <= self._output.drained_bytes:
+                self._handouts.settle(self.sent.popleft().handouts, received=True)
+
         undelivered = [handout for reply in self.sent for handout in reply.handouts] + self.popped
         if undelivered:
             self._handouts.settle(undelivered, received=False)
@@ -77,37 +80,31 @@ class Deliveries:
         self.popped.clear()
         self._on_settled()
 
-    def _check_in(self, delay_s: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = self._loop.call_later(delay_s, self._check)
-
-    def _check(self) -> None:
-        if self._output.closed or self._tcp.was_reset():
-            self.requeue_all()
+    def _poll(self) -> None:
+        if self._output.closed:
+            return  # `on_failure` follows, with the cause
+        if (error := self._tcp.take_error()) is not None:
+            self.on_failure(error)
             return
 
-        now_s = self._loop.time()
+        self._release_acknowledged()
         sent = self.sent
-        patience_s = limits.REDIS_RECEIVED_AFTER_S if self._close is None else 0.0
-        self._release_acknowledged(written_by_s=now_s - patience_s)
-        while sent and now_s - sent[0].written_s >= limits.HANDOUT_HOLD_MS / 1_000:
+        while sent and self._loop.time() - sent[0].written_s >= limits.HANDOUT_HOLD_MS / 1_000:
             self._handouts.settle(sent.popleft().handouts, received=False)
 
         if sent:
-            # There is no event for an acknowledgement.
-            self._check_in(max(sent[0].written_s + patience_s - now_s, limits.REDIS_RESET_WAIT_S))
+            self._timer = self._loop.call_later(_ACKNOWLEDGEMENT_POLL_S, self._poll)
         else:
             self._on_settled()
 
-    def _release_acknowledged(self, *, written_by_s: float) -> None:
-        if self._output.closed:
+    def _release_acknowledged(self) -> None:
+        sent = self.sent
+        if not sent or self._output.closed:
             return
 
         # TLS adds bytes, so with it this position is too low while later replies are in flight, and never too high.
         acknowledged_bytes = self._output.written_bytes - self._output.unsent_bytes - self._tcp.unacknowledged_bytes()
-        sent = self.sent
-        while sent and sent[0].end <= acknowledged_bytes and sent[0].written_s <= written_by_s:
+        while sent and sent[0].end <= acknowledged_bytes:
             self._handouts.settle(sent.popleft().handouts, received=True)
 
     def _on_settled(self) -> None:

@@ -40,6 +40,7 @@ class Output:
         """Whether the client has to read before more is sent."""
         self.written_bytes = 0
         """The size of all replies that were flushed, including `unsent_bytes`."""
+        self._paused_at_bytes = 0  # where the write began that has filled the transport
 
         self._account = budget.account("responses", self._evict)
         self._transport = transport
@@ -68,6 +69,11 @@ class Output:
         """What the client has not read yet."""
         return self._backlog_bytes + self._transport.get_write_buffer_size()
 
+    @property
+    def drained_bytes(self) -> int:
+        """The size of the replies that did not have to wait for the client to read. It outlasts the connection."""
+        return self._paused_at_bytes if self.paused else self.written_bytes
+
     def flush(self) -> None:
         """Send `replies`."""
         replies = self.replies
@@ -94,6 +100,7 @@ class Output:
 
         self._transport.write(data)
         if self.paused:  # this write has passed the high-water mark
+            self._paused_at_bytes = self.written_bytes - len(data)
             self._charge(len(data))
 
     def _charge(self, last_write_bytes: int) -> None:
@@ -120,6 +127,7 @@ class Output:
         last_chunk = b""
         while self._backlog and not self.paused and not self._transport.is_closing():
             last_chunk = self._backlog.popleft()
+            self._paused_at_bytes = self.written_bytes - self._backlog_bytes
             self._backlog_bytes -= len(last_chunk)
             self._transport.write(last_chunk)
             slices.spend(0, len(last_chunk))  # no items, only bytes

@@ -128,8 +128,11 @@ class Pipeline:
 
     async def commit(self) -> list[Reply] | None:
         """Write the commands, and return their replies. None if nothing was applied and each has to run by itself."""
+        view = self._view
         try:
-            results = await self._services.executor.write_steps((), self._view.steps, self._level, self.auth_revision)
+            results = await self._services.executor.write_steps(
+                (), view.steps, self._level, self.auth_revision, view.context.waits_for_outcome
+            )
         except KvError as error:
             if isinstance(error, _REFUSALS_OF_SOME) and error.outcome == "not_applied":
                 return None

@@ -2,10 +2,8 @@
 where `advance` is a real wait.
 """
 
-import socket
 import time
 from contextlib import ExitStack
-from urllib.parse import urlsplit
 
 import pytest
 import redis
@@ -85,17 +83,13 @@ def test_a_mirror_follows_writes_and_expiry(store, kv) -> None:
     wait_for(lambda: flags.snapshot() == {"theme": "dark"})
 
 
-def test_a_job_returns_to_its_queue_only_if_its_worker_never_read_it(store, cache) -> None:
-    cache.rpush("jobs", "received", "unread")
-    address = urlsplit(store.redis_url)
+def test_a_job_that_its_worker_has_received_does_not_return(store, cache) -> None:
+    cache.rpush("jobs", "received", "waiting")
     with redis.Redis.from_url(store.redis_url) as busy:
         assert busy.blpop(["jobs"]) == (b"jobs", b"received")
-        with socket.create_connection((address.hostname, address.port), PATIENCE_S) as killed:
-            killed.sendall(b"LPOP jobs\r\n")
-            killed.recv(1, socket.MSG_PEEK)
 
         store.advance(limits.HANDOUT_HOLD_MS / 1_000 + 3)
-        assert cache.lrange("jobs", 0, -1) == [b"unread"]
+        assert cache.lrange("jobs", 0, -1) == [b"waiting"]
 
 
 def test_the_event_of_a_dead_consumer_is_handed_over(store, kv, cache) -> None:

@@ -4,8 +4,6 @@ test_redis_oracle.py compares the replies with those of Redis.
 """
 
 import asyncio
-import socket
-import struct
 from unittest.mock import Mock
 
 import pytest
@@ -75,76 +73,22 @@ async def test_a_client_that_disconnects_while_blocked_takes_nothing(server, red
     assert await redis("ZCARD q") == 1
 
 
-@pytest.mark.parametrize("sign", ["command", "close", "time"])
-async def test_popped_element_is_released_once_the_client_has_received_it(server, redis, sign, monkeypatch):
-    monkeypatch.setattr(limits, "REDIS_RECEIVED_AFTER_S", 0.01 if sign == "time" else 600)
-    monkeypatch.setattr(limits, "REDIS_RESET_WAIT_S", 0.01)
-    await redis("RPUSH q a")
-    worker = await server.connect()
-    assert await worker("BLPOP q 0") == ["q", "a"]
-    assert sign == "time" or len(server.handouts) == 1
-
-    if sign == "command":
-        await worker("PING")
-    elif sign == "close":
-        worker.close()
-
-    await eventually(lambda: not server.handouts)
-    assert await redis("EXISTS q") == 0
-
-
-async def test_popped_element_is_requeued_if_the_connection_is_reset(server, redis, monkeypatch):
-    monkeypatch.setattr(limits, "REDIS_RECEIVED_AFTER_S", 600)
-    await redis("RPUSH q a b")
-    worker = await server.connect()
-    assert await worker("LPOP q") == "a"
-
-    # With a linger time of zero, closing sends a reset.
-    worker.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-    worker.close()
-    await eventually(lambda: not server.handouts)
-    assert await redis("LRANGE q 0 -1") == ["a", "b"]
-
-
-@pytest.mark.parametrize(
-    ("failure", "held"), [(NoQuorum("cut off"), 1), (Overloaded("busy"), 0)], ids=["cut off", "overloaded"]
-)
-async def test_an_element_is_not_released_by_a_node_that_was_cut_off(server, redis, monkeypatch, failure, held):
-    monkeypatch.setattr(limits, "REDIS_RECEIVED_AFTER_S", 600)
-    await redis("RPUSH q a")
-    assert await redis("LPOP q") == "a"
-
-    handouts = server.server._services.handouts
+@pytest.mark.parametrize("failure", [NoQuorum("cut off"), DeadlineExceeded("slow"), Overloaded("busy")], ids=repr)
+async def test_a_received_pop_becomes_final_after_a_short_outage(server, redis, monkeypatch, failure):
     writer = server.server._services.executor.atomic_batches
-    attempts = []
+    write = writer.write
+    failures = [failure]
 
-    async def fail_once(*arguments, **options):
-        attempts.append(arguments)
-        del writer.write
-        raise failure
+    async def refuse_first_release(guards, batch, **options):
+        if failures and isinstance(batch[0], steps.Release):
+            raise failures.pop()
+        return await write(guards, batch, **options)
 
-    writer.write = fail_once
-    await redis("PING")
-    await eventually(lambda: attempts and handouts._task is None)
-    assert len(server.handouts) == held
+    monkeypatch.setattr(writer, "write", refuse_first_release)
+    assert await redis.pipeline("RPUSH q a; LPOP q") == [1, "a"]
 
-
-async def test_popped_element_is_requeued_if_the_client_closes_during_the_pop(server, redis):
-    await redis("RPUSH q a")
-    worker = await server.connect()
-
-    server.store.gate = asyncio.Event()
-    server.store.entered = asyncio.Event()
-    worker.write("BLPOP q 0")
-    await server.store.entered.wait()
-
-    worker.close()
-    await worker.writer.wait_closed()
-    version = server.store.machine.collections.version
-    server.store.gate.set()
-
-    await eventually(lambda: server.store.machine.collections.version > version and not server.handouts)
-    assert await redis("LRANGE q 0 -1") == ["a"]
+    await eventually(lambda: not failures and not server.handouts)
+    assert await redis("EXISTS q") == 0
 
 
 # Transactions.

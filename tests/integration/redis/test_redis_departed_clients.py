@@ -1,6 +1,8 @@
 """Clients that close or vanish while they wait or are served, over real sockets. They take nothing with them."""
 
 import asyncio
+import socket
+import struct
 
 import pytest
 
@@ -34,8 +36,7 @@ async def server():
 
 @pytest.fixture(params=["plain", "tls"])
 async def either(request, tmp_path, monkeypatch):
-    """A server without and with TLS that checks its pops often, and the options that connect to it."""
-    monkeypatch.setattr(limits, "REDIS_RECEIVED_AFTER_S", 0.0)
+    """A server without and with TLS, and the options that connect to it."""
     monkeypatch.setattr(limits, "REDIS_RESET_WAIT_S", 0.01)
     pki = Pki(tmp_path) if request.param == "tls" else None
     async with TextRedisFixture(LEVEL, tls=pki and pki.reloader("n1"), shutdown_s=0.0) as server:
@@ -172,6 +173,71 @@ async def test_the_connection_of_a_vanished_client_ends(server, monkeypatch):
 # Pops.
 
 
+def reset(client):
+    """With a linger time of zero, closing sends a reset and no FIN."""
+    client.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    client.writer.transport.abort()
+
+
+@pytest.mark.parametrize("size", [1, limits.VALUE_BYTES_MAX])
+@pytest.mark.parametrize("then", ["silence", "command", "close", "reset"])
+async def test_a_pop_whose_reply_was_read_is_final(either, then, size, monkeypatch):
+    if then != "silence":  # the node must not depend on having looked for the acknowledgement in time
+        monkeypatch.setattr("kvstore.redis.connections.handouts._ACKNOWLEDGEMENT_POLL_S", 600)
+    server, options = either
+    redis = await server.connect(**options)
+    worker = await server.connect(**options)
+    await redis("RPUSH", "q", "a" * size, "b")
+    assert await worker("LPOP q") == "a" * size
+
+    if then == "command":
+        await worker("PING")
+    elif then == "close":
+        worker.close()
+    elif then == "reset":
+        reset(worker)
+
+    await eventually(lambda: not server.handouts)
+    assert await redis("LRANGE q 0 -1") == ["b"]
+
+
+@pytest.mark.parametrize("noticed", [True, False], ids=["noticed", "unnoticed"])
+@pytest.mark.parametrize("leave", [lambda client: client.close(), reset], ids=["close", "reset"])
+async def test_a_pop_whose_client_has_left_before_the_reply_is_requeued(server, redis, leave, noticed):
+    await redis("RPUSH q a")
+    worker = await server.connect()
+    server.store.gate = asyncio.Event()
+    server.store.entered = asyncio.Event()
+    worker.write("BLPOP q 0")
+    await server.store.entered.wait()
+
+    connection = server.server_side(worker)
+    if not noticed:
+        connection._transport.pause_reading()
+    leave(worker)
+    await eventually(connection.is_abandoned)
+    version = server.store.machine.collections.version
+    server.store.gate.set()
+
+    await eventually(lambda: server.store.machine.collections.version > version and not server.handouts)
+    assert await redis("LRANGE q 0 -1") == ["a"]
+
+
+async def test_a_reset_requeues_only_the_pop_whose_reply_has_not_left(server, redis, monkeypatch):
+    monkeypatch.setattr("kvstore.redis.connections.handouts._ACKNOWLEDGEMENT_POLL_S", 600)
+    large = "x" * limits.VALUE_BYTES_MAX
+    await redis("RPUSH", "q", "small", large)
+    worker = await server.connect_with_small_buffers()
+    worker.writer.transport.pause_reading()
+    worker.writer.write(b"LPOP q\r\nLPOP q\r\n")
+    await eventually(lambda: len(server.server_side(worker)._deliveries.sent) == 2)
+
+    reset(worker)
+
+    await eventually(lambda: not server.handouts)
+    assert await redis("LRANGE q 0 -1") == [large]
+
+
 @needs_linux
 @pytest.mark.parametrize("then", ["silence", "command", "close", "node closes"])
 async def test_a_pop_whose_reply_is_not_acknowledged_is_requeued(either, then, monkeypatch):
@@ -216,8 +282,7 @@ async def test_a_pop_whose_reply_is_acknowledged_late_is_final(either, monkeypat
 
 
 @needs_linux
-async def test_an_acknowledged_pop_is_final_while_a_later_reply_is_not_acknowledged(server, redis, monkeypatch):
-    monkeypatch.setattr(limits, "REDIS_RECEIVED_AFTER_S", 600)
+async def test_an_acknowledged_pop_is_final_while_a_later_reply_is_not_acknowledged(server, redis):
     await redis("RPUSH q a")
     worker = await server.connect()
     worker.writer.write(b"LPOP q\r\nBLPOP q 0\r\n")
@@ -226,11 +291,9 @@ async def test_an_acknowledged_pop_is_final_while_a_later_reply_is_not_acknowled
 
     drop_incoming_packets(worker.writer)
     await redis("RPUSH q b")
-    await eventually(lambda: len(server.handouts) == 2)
-
     worker.write("PING")
-    await eventually(lambda: len(server.handouts) < 2)
-    assert [each.elements for each in server.handouts.values()] == [(b"b",)]
+
+    await eventually(lambda: [each.elements for each in server.handouts.values()] == [(b"b",)])
     accept_incoming_packets(worker.writer)
 
 

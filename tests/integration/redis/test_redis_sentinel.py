@@ -7,7 +7,6 @@ import pytest
 import redis.asyncio
 
 from kvstore import limits
-from kvstore.errors import DeadlineExceeded
 from kvstore.model.features import LEVEL
 from kvstore.model.membership import Configuration, Member
 from kvstore.redis.commands.sentinel import run_id
@@ -302,17 +301,3 @@ async def test_stopping_node_answers_received_commands(server, client):
         with pytest.raises(EOFError):
             await connection.read()
     await closing
-
-
-async def test_unknown_outcome_closes_the_connection_only_for_collection_commands(server, client, monkeypatch):
-    def time_out(_op):
-        raise DeadlineExceeded("the leader is gone")
-
-    await client("HSET hash field 1")
-    monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 0.05)
-    monkeypatch.setattr(server.store, "apply_submitted", time_out)
-
-    for reply in (await client("INCR n"), await client("SET k v"), await client.transaction("INCR n")):
-        assert reply.startswith("-UNKNOWNOUTCOME")
-    with pytest.raises(EOFError):
-        await client.transaction("RPUSH queue job", "INCR n")

@@ -218,7 +218,6 @@ async def test_login_attempts_are_limited_and_audited_for_the_node(start, tmp_pa
 
 @needs_linux
 async def test_a_worker_requeues_a_pop_whose_reply_is_not_acknowledged(start, monkeypatch) -> None:
-    monkeypatch.setattr(limits, "REDIS_RECEIVED_AFTER_S", 0.0)
     monkeypatch.setattr(limits, "HANDOUT_HOLD_MS", 1_000)
     node = await start()
     vanished = await node.connect("redis")

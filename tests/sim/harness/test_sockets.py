@@ -85,11 +85,11 @@ def test_a_half_closed_connection_still_carries_replies(link):
 def test_data_for_a_closed_socket_is_answered_with_a_reset(link):
     link.client.socket.close()
     link.settle()
-    assert not link.server.socket.was_reset()
+    assert link.server.socket.take_error() is None
 
     link.server.socket.write(b"reply")
     link.settle()
-    assert link.server.socket.was_reset()
+    assert isinstance(link.server.socket.take_error(), BrokenPipeError)
     assert link.server.socket.unacknowledged_bytes() == len(b"reply")
     assert link.server.events == ["eof"], "a transport that no longer reads does not notice"
 

@@ -15,7 +15,7 @@ from kvjepsen.simulator.run import run
 from kvjepsen.simulator.shrink import shrink
 from kvjepsen.simulator.workers import WorkersRun
 from kvstore.model.steps import Push
-from kvstore.node.datatypes.queues import Waiters
+from kvstore.node.datatypes.queues import Handouts, Waiters
 from kvstore.node.health.health import UnavailableListeners
 from kvstore.redis import server
 from kvstore.redis.channels import Channels
@@ -33,6 +33,7 @@ from tests.support.harness.plans import plan
 APPLY_BATCH = steps.apply_batch
 PUT_BACK = steps._BatchExecutor._put_back
 DELIVER = Connection.deliver
+SETTLE = Handouts.settle
 RESTARTS = (
     PlannedFault(2.0, 2.5, "stop", ("n1",)),
     PlannedFault(3.0, 3.5, "power", ("n2",)),
@@ -104,6 +105,10 @@ def drop_job(executor, name, *handout):
         PUT_BACK(executor, name, *handout)
 
 
+def return_all(handouts, ids, *, received):
+    SETTLE(handouts, ids, received=False)
+
+
 def push_twice(contents, stamp, guards, to_apply):
     APPLY_BATCH(contents, stamp, guards, [step for step in to_apply if isinstance(step, Push)])
     return APPLY_BATCH(contents, stamp, guards, to_apply)
@@ -123,9 +128,10 @@ FAULTY_SERVERS = {
     "returned job is dropped": (
         "jobs",
         mock.patch.object(steps._BatchExecutor, "_put_back", drop_job),
-        "a job was lost",
+        "a job left that no worker received",
     ),
     "job is pushed twice": ("jobs", mock.patch.object(steps, "apply_batch", push_twice), "a job is in two places"),
+    "received job returns": ("jobs", mock.patch.object(Handouts, "settle", return_all), "a job returned although"),
     "worker is not woken": ("jobs", mock.patch.object(Waiters, "_wake"), "was not woken"),
     "message is skipped": ("channels", mock.patch.object(Connection, "deliver", drop_third_message), "silently"),
     "messages stop": ("channels", mock.patch.object(Channels, "_on_applied"), "missed messages silently"),

@@ -46,7 +46,6 @@ WORKLOADS: Final[dict[str, type[Workload]]] = {
 # Scaled down, so that a short run sees hand-outs end, and a few messages fill a subscriber's buffer.
 _LIMITS: Final[dict[str, Any]] = {
     "HANDOUT_HOLD_MS": 2_000,
-    "REDIS_RECEIVED_AFTER_S": 0.8,
     "REDIS_SUBSCRIBER_BYTES_MAX": 4 << 10,
     "REDIS_WRITE_BUFFER_BYTES_MAX": 1 << 10,
 }

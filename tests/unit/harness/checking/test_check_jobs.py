@@ -15,14 +15,17 @@ def check_tokens(events):
     """Check a history written as tokens.
 
     `+1`, `?1`, `-1`: enqueuing job 1 succeeds, has an unknown outcome, or fails. `1`: job 1 is taken. `!`: a fault.
-    `.`: the final take finds the queue empty.
+    `.`: the final take finds the queue empty. `~`: three seconds pass.
     """
     sink = io.BytesIO()
-    recorder = Recorder(sink)
+    now_ns = 0
+    recorder = Recorder(sink, lambda: now_ns)
 
     for process, event in enumerate(events.split()):
         if event == "!":
             recorder.fault("kill")
+        elif event == "~":
+            now_ns += 3 * 10**9
         elif event[0] in "+?-":
             line = recorder.invoke(process, "enqueue", key="jobs/queue", value=int(event[1:]))
             if event[0] == "+":
@@ -43,6 +46,8 @@ def check_tokens(events):
     [
         ("+1 ?2 ?3 -4 2 1 .", []),
         ("+1 1 ! 1 .", []),
+        ("+1 ! ~ 1 ~ 1 .", []),
+        ("+1 1 ~ ! 1 .", ["repeated"]),
         ("+1 +2 1 .", ["lost"]),
         ("+1 1 1 ! .", ["repeated"]),
         ("-1 1 2 .", ["unexpected", "unexpected"]),
