@@ -8,5 +8,6 @@
 # to use and stop it.
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
+exit_on_help ${1+"$@"}
 setup_venv extras
 exec "$KV_VENV/bin/python" -m kvcli.quickstart ${1+"$@"}

@@ -120,6 +120,16 @@ setup_venv() {
     say "Installed in $((SECONDS - started)) s."
 }
 
+# Answers --help with the comment at the head of the calling script, and exits. Asking for help installs nothing.
+exit_on_help() {
+    case " $* " in
+        *" --help "* | *" -h "*)
+            sed -n '1d; /^#/!q; s/^# \{0,1\}//p' "$0"
+            exit 0
+            ;;
+    esac
+}
+
 # Runs `kv cluster` with these arguments, in place of the script.
 run_kv_cluster() {
     local directory="${KV_CLUSTER_DIR:-kv-cluster}" activate="$KV_VENV/bin/activate"
@@ -133,5 +143,6 @@ run_kv_cluster() {
 }
 
 if [ "${BASH_SOURCE[0]}" = "$0" ]; then
+    exit_on_help ${1+"$@"}
     setup_venv "$@"
 fi

@@ -27,6 +27,7 @@ from kvcli.exit_codes import Exit
 from kvcli.transfer.data_files import Tree
 from kvcli.transfer.importer import Importer
 from kvcluster.advice import advice_of, advise, cluster_command
+from kvcluster.cluster_ids import require_one_cluster
 from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import FILE_NAME, BadClusterDirectory, Topology
@@ -285,8 +286,11 @@ Stop them, and delete their data: kv cluster down --purge --dir {directory}"""
 
 
 def _check_nodes(directory: Path) -> None:
-    """Raise BadClusterDirectory if `kv cluster add` or `remove` has left other nodes than the trials need."""
-    names, needed = Topology.load(directory).names, list(node_names(NODES))
+    """Raise LocalError unless the directory has the nodes that the trials need, and they are one cluster."""
+    topology = Topology.load(directory)
+    require_one_cluster(topology)
+
+    names, needed = topology.names, list(node_names(NODES))
     if names != needed:
         problem = f"{directory} has the nodes {', '.join(names)}, but the quick start needs {', '.join(needed)}"
         purge = cluster_command(directory, "down", "--purge")

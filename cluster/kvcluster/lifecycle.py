@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from kvcluster import data_swap
 from kvcluster.advice import advise, cluster_command
 from kvcluster.supervisor import NO_ENV, PROGRAM, START_TIMEOUT_S, Cluster, NodeExited, Progress
 from kvcluster.topology import (
@@ -84,8 +85,7 @@ def add_node(cluster: Cluster, candidates: Iterable[str]) -> str:
     `candidates` that no node has. It is neither started nor made a member. Raises BadClusterDirectory, CertError.
     """
     directory = cluster.topology.directory
-    with lock_directory(directory):
-        topology = Topology.load(directory)
+    with cluster.locked() as topology:
         name = next((candidate for candidate in candidates if candidate not in topology.names), None)
         if name in _RESERVED_NAMES:
             raise BadClusterDirectory(f"the name {name!r} is reserved; choose another")
@@ -106,10 +106,8 @@ def add_node(cluster: Cluster, candidates: Iterable[str]) -> str:
 
 def delete_node(cluster: Cluster, name: str) -> None:
     """Stop a node, delete the files that were made for it, and take it out of the directory."""
-    cluster.stop(name)
-    directory = cluster.topology.directory
-    with lock_directory(directory):
-        topology = Topology.load(directory)
+    with cluster.locked() as topology:  # one lock, or another program could start the node after it was stopped
+        cluster.stop_locked([name])
         _delete_process_files(topology, name)
 
         digests = list(topology.certificate_digests)
@@ -272,18 +270,23 @@ def _port_taken_by_other_program(cluster: Cluster, name: str) -> int | None:
 
 
 def _delete_process_files(topology: Topology, name: str) -> None:
-    shutil.rmtree(topology.data_dir(name), ignore_errors=True)
+    for data_dir in (
+        topology.data_dir(name),
+        data_swap.new_dir(topology, name),
+        *data_swap.replaced_dirs(topology, name),
+    ):
+        shutil.rmtree(data_dir, ignore_errors=True)
     topology.log_path(name).unlink(missing_ok=True)
     (topology.home(name) / CONTROL_SOCKET_NAME).unlink(missing_ok=True)
     _remove_if_empty(topology.home(name))
 
 
 def _stop_and_delete_files(cluster: Cluster) -> bool:
-    was_running = cluster.down()
-    topology = cluster.topology
-    with lock_directory(topology.directory):
+    with cluster.locked() as topology:
+        stopped = cluster.stop_locked(topology.processes)
+        data_swap.forget(topology)
         for name in topology.processes:
             _delete_process_files(topology, name)
         _delete_certificates(topology)
         (topology.directory / FILE_NAME).unlink(missing_ok=True)  # last, so that an interrupted purge can be repeated
-    return was_running
+    return any(name in topology.names for name in stopped)

@@ -11,6 +11,8 @@ from typing import Final
 
 from kvcluster import lifecycle, startup
 from kvcluster.advice import advise, cluster_command
+from kvcluster.cluster_ids import require_one_cluster
+from kvcluster.encryption import require_keys
 from kvcluster.roster import Roster
 from kvcluster.supervisor import Cluster, NotReady
 from kvcluster.topology import BadClusterDirectory, Topology, UnknownNode
@@ -23,21 +25,24 @@ Connect = Callable[[Sequence[str]], Client]
 _POLL_S: Final = 0.05
 
 
-def add(cluster: Cluster, connect: Connect, name: str | None, timeout_s: float) -> str:
+def add(cluster: Cluster, connect: Connect, name: str | None, timeout_s: float, *, force: bool = False) -> str:
     """Add a node, start it, and wait until it votes. Returns its name, by default the first unused one of n1, n2, ...
 
-    `name` may also be a node of the directory that was removed from the cluster, or has lost its data. Raises KvError,
-    LocalError.
+    `name` may also be a node of the directory that was removed from the cluster or, with `force`, one whose data is
+    missing. Raises KvError, LocalError.
     """
     topology = cluster.topology
     is_new = name not in topology.names
     if is_new:
         _refuse_link_proxies(topology)
     roster = _require_majority(cluster, name)
+    require_keys(cluster, [name] if name else [])
 
     with connect(_endpoints(roster, without=name)) as client:
         listed = {member.name: member for member in client.cluster().members}
         if name in roster.lost and name in listed:
+            if not force:
+                raise roster.advise_start(MembershipRefused(f"{name} is a member, and its data is missing"), [name])
             client.remove_member(name, force=True)
             cluster.report(f"removed the former {name}; any writes at level one that only it held are lost")
             del listed[name]
@@ -74,19 +79,29 @@ def remove(cluster: Cluster, connect: Connect, name: str, *, force: bool = False
 
     with connect(_endpoints(roster, without=name)) as client:
         try:
-            # The writes of a node that has lost its data are gone already.
-            lost_writes = client.remove_member(name, force=force or name in roster.lost)
+            lost_writes = client.remove_member(name, force=force)
         except MembershipRefused as refusal:
             if refusal.detail != f"{name} is not a member":
-                roster.advise_repair(refusal, ignore=_if_lost(roster, name))
-                if "by force" in refusal.detail:
-                    advise(refusal, "or, to give those writes up, add --force")
+                _advise_on_removal(refusal, roster, name)
                 raise
             lost_writes = 0
 
     if name in topology.names:
         lifecycle.delete_node(cluster, name)
     return lost_writes
+
+
+def _advise_on_removal(refusal: MembershipRefused, roster: Roster, name: str) -> None:
+    roster.advise_repair(refusal, ignore=_if_lost(roster, name))
+    if "by force" not in refusal.detail:
+        return
+
+    if name in roster.lost:
+        roster.advise_moved_data(refusal, name)
+        command = cluster_command(roster.topology.directory, "remove", name, "--force")
+        advise(refusal, "otherwise, give those writes up", command)
+    else:
+        advise(refusal, "or, to give those writes up, add --force")
 
 
 def _refuse_link_proxies(topology: Topology) -> None:
@@ -96,6 +111,7 @@ def _refuse_link_proxies(topology: Topology) -> None:
 
 def _require_majority(cluster: Cluster, name: str | None) -> Roster:
     """The roster. Raises NotReady if the change of the member `name` cannot be committed."""
+    require_one_cluster(cluster.topology)
     roster = Roster.of(cluster)
     # If all nodes of the directory were removed, the voters are unknown, so they cannot be counted.
     if roster.members and not roster.has_majority:

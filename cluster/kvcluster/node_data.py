@@ -6,10 +6,9 @@ enabled. A local cluster has both on disk, so its nodes join without credentials
 
 import random
 import secrets
-from contextlib import suppress
 
+from kvcluster.cluster_ids import nodes_by_cluster_id
 from kvcluster.topology import Topology
-from kvstore.errors import CorruptData
 from kvstore.node.base import directory
 from kvstore.storage.disk import OsDisk, make_durable_directory
 
@@ -22,11 +21,11 @@ def prepare_to_join(topology: Topology, name: str) -> None:
     """
     addresses = {other: topology.dial_address(name, other) for other in topology.names}
     founding = directory.Bootstrap(name, addresses, topology.token)
-    cluster_ids = _stored_cluster_ids(topology)
-    if not cluster_ids or directory.cluster_id_of(founding, random.SystemRandom()) in cluster_ids:
+    nodes = nodes_by_cluster_id(topology)
+    if not nodes or directory.cluster_id_of(founding, random.SystemRandom()) in nodes:
         return
 
-    cluster_id = max(cluster_ids, key=cluster_ids.count)
+    cluster_id = max(nodes, key=lambda candidate: len(nodes[candidate]))
     identity = directory.Identity(cluster_id, name, secrets.token_hex(8), incarnation=0)
     initial = directory.first_configuration(founding._replace(joins=cluster_id))
 
@@ -34,13 +33,3 @@ def prepare_to_join(topology: Topology, name: str) -> None:
     data_dir.mkdir(mode=0o700, exist_ok=True)
     make_durable_directory(OsDisk(), str(data_dir))
     directory.write_identity(OsDisk(), str(data_dir), identity, initial, journal_exists=False)
-
-
-def _stored_cluster_ids(topology: Topology) -> list[str]:
-    """The cluster id in each data directory that has a readable one."""
-    cluster_ids = []
-    for name in topology.names:
-        with suppress(OSError, CorruptData):
-            identity, _, _ = directory.read_identity(OsDisk(), str(topology.data_dir(name) / directory.IDENTITY_FILE))
-            cluster_ids.append(identity.cluster_id)
-    return cluster_ids

@@ -127,8 +127,11 @@ def _has_pidfds() -> bool:
 def _open_pidfd(process: Process) -> int | None:
     try:
         fd = os.pidfd_open(process.pid)
-    except ProcessLookupError:
-        return None
+    except OSError:
+        # Not only ESRCH: if a thread has the pid now, the error is EINVAL or ENOENT, depending on the kernel.
+        if state(process) == "dead":
+            return None
+        raise
     if state(process) == "dead":
         os.close(fd)
         return None

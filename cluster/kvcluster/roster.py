@@ -220,6 +220,12 @@ class Roster:
         """Add the advice that brings back all members but those to `ignore`, and return `error`."""
         return self.advise_start(error, [name for name in (*self.down, *self.refused) if name not in ignore])
 
+    def advise_moved_data(self, error: BaseException, name: str) -> None:
+        """Add the advice for a `lost` node whose data still exists elsewhere."""
+        stop = f"stop {name}, " if self.conditions[name] == "running" else ""
+        start = cluster_command(self.topology.directory, "up", name)
+        advise(error, f"if its data was only moved, {stop}put it back as {self.topology.data_dir(name)}; then: {start}")
+
     def advise_start(self, error: E, names: Collection[str]) -> E:
         """Add the advice that makes these nodes running members, and return `error`."""
         directory = self.topology.directory
@@ -251,8 +257,9 @@ class Roster:
             purge = cluster_command(directory, "down", "--purge")
             return advise(error, f"all members run outside this directory; to delete it: {purge}")
         for name in lost:
-            text = f"let {name} join again, giving up any writes at level one that only it held"
-            advise(error, text, cluster_command(directory, "add", name))
+            self.advise_moved_data(error, name)
+            text = f"otherwise, let {name} join again, giving up any writes at level one that only it held"
+            advise(error, text, cluster_command(directory, "add", name, "--force"))
         for name in removed:
             advise(error, f"let {name} join again", cluster_command(directory, "add", name))
         return error

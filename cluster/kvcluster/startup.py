@@ -10,10 +10,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from kvcluster import probe, taken_ports
+from kvcluster import data_swap, probe, taken_ports
+from kvcluster.cluster_ids import require_one_cluster
+from kvcluster.encryption import require_keys
 from kvcluster.roster import Roster
 from kvcluster.supervisor import Cluster, NotReady, PortTaken
-from kvcluster.topology import HOST, PROXIES_PROCESS, Topology, lock_directory
+from kvcluster.topology import HOST, PROXIES_PROCESS
 
 _POLL_S: Final = 0.05
 
@@ -24,9 +26,15 @@ def up(cluster: Cluster, timeout_s: float, names: Sequence[str] = (), *, new_por
     If too few voters run for `names` to become ready, this waits only until they listen. With `new_ports`, ports that
     other programs have taken are replaced.
     """
+    with cluster.locked() as topology:
+        data_swap.finish(topology)
+    require_one_cluster(topology)
+
     roster = Roster.of(cluster)
     _require_members(roster, names)
     targets = list(names or roster.members)
+    if dead := [name for name in targets if roster.conditions[name] in ("dead", "stopped")]:
+        require_keys(cluster, dead)
 
     if new_ports:
         _replace_taken_ports(cluster, targets)
@@ -40,14 +48,21 @@ def up(cluster: Cluster, timeout_s: float, names: Sequence[str] = (), *, new_por
     if not roster.has_majority:
         cluster.report(f"{roster.describe_majority()}. Until then only --level one works")
 
+    with cluster.locked() as topology:
+        if not data_swap.is_unfinished(topology):  # that would be another restore, which has begun meanwhile
+            data_swap.forget(topology)
+
 
 def restart(cluster: Cluster, timeout_s: float, names: Sequence[str]) -> None:
     """Restart the nodes `names` one at a time, and wait for each. Raises NotReady, NodeExited.
 
     Those that are down start first and together, because each may need the others for a majority.
     """
+    require_one_cluster(cluster.topology)
     roster = Roster.of(cluster)
     _require_members(roster, names)
+    require_keys(cluster, names)
+
     down = [name for name in names if name in roster.down]
     running = [[name] for name in names if name not in down]
 
@@ -138,8 +153,7 @@ def launch(cluster: Cluster, names: Sequence[str]) -> None:
 
 def _replace_taken_ports(cluster: Cluster, names: Sequence[str]) -> None:
     """Give the dead nodes among `names`, and dead link proxies, free ports in place of taken ones."""
-    with lock_directory(cluster.topology.directory):
-        old = cluster.topology = Topology.load(cluster.topology.directory)
+    with cluster.locked() as old:
         if taken_ports.node_that_runs_elsewhere(old, cluster.dead_nodes()) is not None:
             return  # on other ports, a copy would reach the original's members, which would fence one of the two
 

@@ -2,6 +2,7 @@
 
     DIR/cluster.json    the nodes and their ports, replaced atomically
     DIR/n1/data         data directory of node n1
+    DIR/n1/data.*       other data directories of n1, after a restore; see `data_swap`
     DIR/n1/log          the stderr of n1
     DIR/n1/pid          the process that runs or last ran n1; missing if n1 was stopped on purpose or never started
     DIR/tls/            CA and certificates, in a cluster that uses TLS

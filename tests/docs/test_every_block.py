@@ -35,6 +35,7 @@ TEST_FILE_BY_PAGE = {
     ("docs/operations/kubernetes.md", "sh"): "tests/e2e/operations/test_kubernetes.py",
     ("docs/services/kubernetes.md", "toml"): "tests/e2e/fleet/test_kubernetes_deploy.py",
     ("docs/guides/keyspace.md", "sh"): "tests/e2e/manual/test_keyspace_page.py",
+    ("docs/guides/local-cluster.md", "sh"): "tests/e2e/manual/test_local_cluster_page.py",
     ("docs/guides/moving.md", "sh"): "tests/e2e/manual/test_moving_page.py",
     ("docs/start/tour.md", "sh"): "tests/e2e/manual/test_readme.py",
     **{

@@ -1,17 +1,17 @@
 """`kv cluster`: a whole cluster of real nodes on this machine, in one directory, for trying out and for tests.
-`cluster_hosts` has the commands for separate hosts, and `cluster_members` those for both kinds.
+`cluster_hosts` has the commands for separate hosts, and `cluster_members` and `cluster_restore` those for both kinds.
 """
 
 import shlex
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from kvcli import output
-from kvcli.commands import cluster_hosts, cluster_members
+from kvcli.commands import cluster_hosts, cluster_members, cluster_restore
 from kvcli.display.local_cluster import connect_line, print_cluster, print_differences, print_links, print_nodes
 from kvcli.help import completing
 from kvcli.help.local_cluster import (
@@ -33,6 +33,8 @@ from kvstore.errors import LocalError
 
 if TYPE_CHECKING:
     from kvcluster.supervisor import Cluster
+
+_FOR_BOTH_KINDS: Final = (*cluster_members.COMMANDS, cluster_restore.restore)
 
 
 def _none_if_default(context: click.Context, _parameter: click.Parameter, directory: Path) -> Path | None:
@@ -59,7 +61,7 @@ class _ClusterGroup(Group):
 
     def sections(self, ctx: click.Context) -> dict[str, list[str]]:
         for_hosts = [str(command.name) for command in cluster_hosts.COMMANDS]
-        for_both = [str(command.name) for command in cluster_members.COMMANDS]
+        for_both = [str(command.name) for command in _FOR_BOTH_KINDS]
         local = [name for name in self.list_commands(ctx) if name not in for_hosts + for_both]
         return {"On this machine": local, "On either": for_both, "On separate hosts": for_hosts}
 
@@ -95,7 +97,7 @@ def cluster() -> None:
     """
 
 
-for _command in (*cluster_members.COMMANDS, *cluster_hosts.COMMANDS):
+for _command in (*_FOR_BOTH_KINDS, *cluster_hosts.COMMANDS):
     cluster.add_command(_command)
 
 
@@ -171,9 +173,11 @@ def env(directory: Path | None) -> None:
     with -o json, not with KV_OUTPUT. Those of kv that remain from another local cluster are set to the empty string.
     """
     from kvcli.connection.leftovers import leftover_variables
+    from kvcluster.cluster_ids import require_one_cluster
     from kvcluster.roster import Roster
 
     local_cluster = open_cluster(find_directory(directory))
+    require_one_cluster(local_cluster.topology)
     document = Roster.of(local_cluster).apply_to(local_cluster.describe())
     variables = {"KV_CLUSTER_DIR": document["dir"], **local_cluster.environment}
     variables["KV_ENDPOINTS"] = ",".join(document["endpoints"])
@@ -205,12 +209,15 @@ def status(directory: Path | None) -> None:
     """Show nodes, processes, roles and faulty links.
 
     A node is 'stopped' after a clean shutdown, and 'dead' after any other exit, such as SIGKILL. A member that was
-    started by hand is 'external'. After 'kv member remove', a node has the role 'removed'.
+    started by hand is 'external'. After 'kv member remove', a node has the role 'removed'. Exit code 7 if the nodes
+    belong to different clusters.
     """
+    from kvcluster.cluster_ids import require_one_cluster
     from kvcluster.roster import Roster
 
     directory = find_directory(directory)
     local_cluster = open_cluster(directory)
+    require_one_cluster(local_cluster.topology)
     roster = Roster.of(local_cluster)
     print_cluster(roster.apply_to(local_cluster.status()), output_mode())
     print_differences(roster, directory)

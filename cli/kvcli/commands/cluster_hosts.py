@@ -16,8 +16,6 @@ from kvcli.help.pages import command
 from kvcli.help.sizes import even_size
 from kvcli.options import global_options, output_mode, settings
 from kvcli.output import Mode
-from kvcli.parsing.keys import KEY_SETTINGS, vault_of
-from kvcli.parsing.setting_flags import setting_flags
 from kvcluster import folders
 from kvstore import limits
 from kvstore.errors import CannotConnect, LocalError
@@ -27,6 +25,7 @@ if TYPE_CHECKING:
     from kvcluster.production.directory import Directory
     from kvcluster.production.ssh import Hosts
     from kvstore.client import AsyncClient
+    from kvstore.encryption.envelope import Vault
 
 T = TypeVar("T")
 
@@ -301,23 +300,10 @@ def set_(assignments: tuple[str, ...], path: Path | None) -> None:
     _print_bundles(directory, changed, _NEXT if changed else "the bundles had these settings already")
 
 
-@command(short_help="Write bundles that restore a backup.")
-@click.argument("file", type=click.Path(path_type=Path, exists=True))
-@click.argument("hosts", metavar="[HOST]...", nargs=-1)
-@click.option("--replace-cluster", is_flag=True, help="Restore onto new hosts although the present cluster is healthy.")
-@_dir_option
-@setting_flags(KEY_SETTINGS)
-@global_options
-def restore(
-    file: Path, hosts: tuple[str, ...], replace_cluster: bool, path: Path | None, config_path: str | None, **flags: Any
+def prepare_restore(
+    file: Path, hosts: Sequence[str], path: Path | None, vault: "Vault", *, replace_cluster: bool
 ) -> None:
-    """Verify the backup FILE, and write bundles that contain it. Within a day, 'kv cluster apply' then stops the
-    nodes, moves their data aside, and starts a new cluster from FILE. Certificates and profiles stay valid. FILE may
-    also be the directory that 'kv member recover' has made.
-
-    With HOSTs, the new cluster has these members instead of the present ones, and fences those. If most HOSTs are new,
-    that is refused while the present cluster has a quorum.
-    """
+    """`kv cluster restore` for separate hosts."""
     from kvcluster.production import upgrade
     from kvstore.model.features import LINEAGE
     from kvstore.node.recovery.new_cluster import backup_path, verify
@@ -325,7 +311,7 @@ def restore(
 
     directory = _open(path)
     source = backup_path(BackupDisk(), str(file))
-    backup, machine = verify(BackupDisk(), source, vault_of(flags, config_path))
+    backup, machine = verify(BackupDisk(), source, vault)
     if (level := max(machine.feature_level, upgrade.highest_level(directory))) < LINEAGE:
         raise click.UsageError(
             f"The restored cluster would be held at feature level {level}, where it can reuse revisions. First finish "
@@ -355,7 +341,7 @@ def restore(
     output.message(f"to cancel before that: {move_back}, then kv cluster renew")
 
 
-COMMANDS: Final = (init, apply, install, replace, renew, set_, restore, adopt)
+COMMANDS: Final = (init, apply, install, replace, renew, set_, adopt)
 
 
 def _open(path: Path | None) -> "Directory":

@@ -4,6 +4,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlsplit
 
 import click
 
@@ -14,7 +15,7 @@ from kvcli.help import completing
 from kvcli.help.local_cluster import LEADER, advising_on_interrupt, open_cluster, resolve_node
 from kvcli.help.pages import command
 from kvcli.help.sizes import even_size
-from kvcli.options import global_options, output_mode, settings
+from kvcli.options import given_endpoints, global_options, output_mode, settings
 from kvcli.output import Mode
 from kvcli.parsing.seconds import Seconds
 from kvcluster import folders
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from kvcluster.supervisor import Cluster
 
 _LOCAL_NAME: Final = re.compile(r"n\d+")
+_LOCAL_HOSTS: Final = ("127.0.0.1", "localhost")
 
 _dir_option = click.option(
     "--dir",
@@ -44,15 +46,16 @@ wait_option = click.option(
 
 @command(short_help="Add a member.")
 @click.argument("host", metavar="[NAME]", required=False)
+@click.option("--force", is_flag=True, help="Replace a local node whose data is missing.")
 @_dir_option
 @wait_option
 @global_options
-def add(host: str | None, directory: Path | None, wait_s: float) -> None:
+def add(host: str | None, force: bool, directory: Path | None, wait_s: float) -> None:
     """Add a member to the running cluster. It counts in no majority until it has caught up.
 
     On this machine, this starts a node and waits until it votes. NAME is by default the first unused of n1, n2 and so
-    on. It may also be a node that was removed by 'kv member remove', or has lost its data. A cluster with --proxy takes
-    no new node.
+    on. It may also be a node that was removed by 'kv member remove'. One whose data is missing needs --force,
+    which gives up the writes at level one that only it held. A cluster with --proxy takes no new node.
 
     On separate hosts, give HOST or NAME=HOST. This writes its bundle, for 'kv cluster apply'.
     """
@@ -60,6 +63,8 @@ def add(host: str | None, directory: Path | None, wait_s: float) -> None:
     if local_directory is None:
         if host is None:
             raise click.UsageError("Missing argument: a cluster on separate hosts needs HOST, or NAME=HOST.")
+        if force:
+            raise click.UsageError("--force is for a cluster on this machine. For separate hosts: kv cluster replace")
         cluster_hosts.add_host(host, directory)
         return
 
@@ -73,9 +78,9 @@ def add(host: str | None, directory: Path | None, wait_s: float) -> None:
     except ValueError as error:
         raise click.UsageError(f"{error}. The cluster in {local_directory} is on this machine.") from None
 
-    cluster = open_cluster(local_directory)
+    cluster = _open(local_directory, is_named=directory is not None)
     with advising_on_interrupt(local_directory):
-        name = members.add(cluster, _connector(cluster), wanted, wait_s)
+        name = members.add(cluster, _connector(cluster), wanted, wait_s, force=force)
     _print_change(cluster, local_directory, f"added {name}", {"name": name})
 
 
@@ -88,8 +93,7 @@ def remove(name: str, force: bool, directory: Path | None) -> None:
     """Remove the member NAME from the running cluster. On this machine, this also stops the node and deletes its data.
     For separate hosts, it also updates the profile and the Prometheus job.
 
-    Refused if NAME is unreachable: it may hold the only copy of writes at level one, which --force gives up. A local
-    node whose data is gone needs no --force.
+    Refused if NAME is unreachable: it may hold the only copy of writes at level one, which --force gives up.
     """
     local_directory = _local_directory(directory, name)
     if local_directory is None:
@@ -98,13 +102,12 @@ def remove(name: str, force: bool, directory: Path | None) -> None:
 
     from kvcluster import members
 
-    cluster = open_cluster(local_directory)
+    cluster = _open(local_directory, is_named=directory is not None)
     if name == LEADER:
         name = resolve_node(cluster, name)
     is_external = name not in cluster.topology.names
     lost_writes = members.remove(cluster, _connector(cluster), name, force=force)
 
-    # The message names the cluster, since KV_ENDPOINTS may point to another that has a member of this name.
     message = f"removed {name} from the local cluster in {local_directory}"
     message += "; stop its process yourself" if is_external else ", and deleted its data"
     if lost_writes is None:
@@ -140,6 +143,19 @@ def _local_directory(given: Path | None, name: str | None) -> Path | None:
         choices = cluster_hosts.dir_choices([local, *for_hosts])
         raise click.UsageError(f"There is a cluster on this machine, and one on separate hosts. Add {choices}.")
     return None
+
+
+def _open(directory: Path, *, is_named: bool) -> "Cluster":
+    """Open the local cluster. Unless --dir names it, raises click.UsageError if the endpoints are another cluster's."""
+    cluster = open_cluster(directory)
+    endpoints = () if is_named else given_endpoints()
+    own_addresses = {(host, node.http_port) for node in cluster.topology.nodes for host in _LOCAL_HOSTS}
+    if endpoints and own_addresses.isdisjoint((url.hostname, url.port) for url in map(urlsplit, endpoints)):
+        raise click.UsageError(
+            f"The endpoints, {','.join(endpoints)}, are not those of the cluster in {directory}. Name the cluster to "
+            f"change, for example with {cluster_hosts.dir_choices([directory])}."
+        )
+    return cluster
 
 
 def _is_local_name(name: str | None) -> bool:

@@ -171,9 +171,8 @@ def restore(file: str, without_auth: bool, config_path: str | None, **flags: Any
     again; no node starts from an incomplete directory. FILE may also be the directory that 'kv member recover' has
     made.
 
-    Run it once per member, with the same FILE and token and the settings that 'kv serve' will use. The new cluster
-    rejects members of the old one. Revisions continue from the wall clock, so they never go backwards;
-    older watches get 410 compacted.
+    Run it once per member, with the same FILE, token and --peer list; without --peer, it is a cluster of one. The old
+    cluster's members are rejected, and revisions never go back. For 'kv cluster', use 'kv cluster restore'.
     """
     from kvstore.config import load
     from kvstore.node.base.directory import bootstrap_of

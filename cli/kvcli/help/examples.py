@@ -307,7 +307,8 @@ EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
             ("kv cluster set kv3:leader_priority=0", "on one"),
         ),
         "cluster restore": (
-            ("kv cluster restore backup.kvsnap", ""),
+            ("kv cluster restore backup.kvsnap --dir kv-cluster", "on this machine"),
+            ("kv cluster restore backup.kvsnap", "on its hosts"),
             ("kv cluster restore backup.kvsnap kv1 kv4 kv5", "on other hosts"),
         ),
         "cluster up": (

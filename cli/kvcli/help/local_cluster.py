@@ -1,6 +1,6 @@
 """Finds the local cluster and the nodes that the arguments of `kv cluster` mean, or says why there are none."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -34,13 +34,15 @@ def advise_quickstart(error: LocalError) -> LocalError:
     return error
 
 
-def open_cluster(directory: Path) -> "Cluster":
-    """Open the cluster. If there is none, raises BadClusterDirectory with advice on how to start one."""
+def open_cluster(directory: Path, env: Mapping[str, str] | None = None) -> "Cluster":
+    """Open the cluster, whose nodes are to start with the further variables `env`. If there is none, raises
+    BadClusterDirectory with advice on how to start one.
+    """
     from kvcluster.supervisor import Cluster
     from kvcluster.topology import BadClusterDirectory
 
     try:
-        return Cluster.open(directory, output.message)
+        return Cluster.open(directory, output.message, env or {})
     except BadClusterDirectory as error:
         if not (directory / folders.FILE_NAME).exists():  # otherwise 'up' would not help
             advise(advise_quickstart(error), "to start one", cluster_command(directory, "up"))

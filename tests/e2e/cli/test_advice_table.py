@@ -9,6 +9,7 @@ do not pass by themselves.
 
 import json
 import shlex
+import shutil
 import subprocess
 import time
 from contextlib import ExitStack
@@ -22,7 +23,7 @@ from kvcluster.advice import cluster_command, connect_command
 from kvcluster.supervisor import Cluster
 from tests.support.cli.local_shell import Shell
 from tests.support.cluster.local_states import LEVELS, STATES, Scene
-from tests.support.commands import environment_with_kv, reserved_ports
+from tests.support.commands import ROOT, environment_with_kv, reserved_ports
 from tests.support.long_cases import long_except
 from tests.support.steady import wait_for
 
@@ -31,6 +32,7 @@ WAIT_S = 20
 # For the diagnosis, and for a busy machine.
 OVERTIME_S_MAX = 20
 ABSENT = 1
+BACKUP = ROOT / "tests" / "golden" / "releases" / "0.11.0" / "snapshot.kvsnap"
 
 
 class Table:
@@ -201,6 +203,11 @@ def has_removed_n3(table, _before, _result):
     return "n3" not in table.voters()
 
 
+def has_restored(table, before, _result):
+    is_restarted = all(table.cluster.process(name) != process for name, process in before.items())
+    return is_restarted and table.voters() == before.keys() and has_started_all(table, before, _result)
+
+
 def shows_conditions(table, _before, result):
     shown = {node["name"]: node["state"] for node in json.loads(result.out)["nodes"]}
     return shown.keys() == table.conditions().keys() and all(
@@ -229,6 +236,7 @@ SUBCOMMANDS = {
     "heal": has_no_cut_links,
     f"add n9 --wait {WAIT_S}": has_added_n9,
     "remove n3": has_removed_n3,
+    f"restore backup.kvsnap --dir 'a cluster' --replace-data --wait {WAIT_S}": has_restored,
 }
 NEED_PROXIES = ("partition", "heal")
 REFUSE_PROXIES = ("add", "remove")
@@ -247,6 +255,7 @@ def test_subcommand_does_its_job_or_its_advice_makes_it_succeed(table, name, sub
     state = STATES[name]
     verb = shlex.split(subcommand)[0]
     line = f"kv cluster {subcommand}"
+    shutil.copy(BACKUP, "backup.kvsnap")
     table.enter(state, proxies=verb in NEED_PROXIES)
     before = {node: table.cluster.process(node) for node in table.conditions()}
 
@@ -259,8 +268,10 @@ def test_subcommand_does_its_job_or_its_advice_makes_it_succeed(table, name, sub
     result = table.succeed_or_get_advice(line)
     for _ in range(2 if state.hides_a_fault else 1):
         if result.code != 0:
-            table.shell.follow(result.advice, nested=state.hides_a_fault)
-            result = table.succeed_or_get_advice(line)
+            *repairs, last = result.advice
+            is_forced = last.startswith(f"{line} --force")  # then the advice is the command itself
+            table.shell.follow(repairs if is_forced else result.advice, nested=state.hides_a_fault)
+            result = table.succeed_or_get_advice(last if is_forced else line)
 
     assert result.code == 0, "the advice has not helped"
     assert SUBCOMMANDS[subcommand](table, before, result)

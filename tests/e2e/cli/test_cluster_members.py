@@ -15,52 +15,13 @@ from kvcluster.topology import FILE_NAME, HOST, Topology
 from kvstore.client import Client
 from kvstore.errors import MembershipRefused
 from tests.support.cli.command_tree import kv
+from tests.support.cluster.cluster_shell import Shell
 from tests.support.long_cases import long_except
-from tests.support.steady import PATIENCE_S, STEADY, wait_for
+from tests.support.steady import STEADY, wait_for
 
 PASSWORD = "long enough"
 # Longer than a test may take, so a command that waits in vain fails it.
 FOREVER = "--wait 600"
-
-
-class Shell:
-    """Runs `kv cluster` in this process, on the directory of one cluster."""
-
-    def __init__(self, cluster, capsys):
-        self.directory = cluster.topology.directory
-        self.stderr = ""
-        self._capsys = capsys
-
-    @property
-    def cluster(self):
-        return Cluster.open(self.directory)
-
-    def run(self, line, code=0):
-        """Run `kv cluster LINE`, and return its JSON."""
-        return self._run(["cluster", *line.split(), "--dir", str(self.directory)], code)
-
-    def _run(self, words, code):
-        actual, stdout = kv(*words, "-o", "json")
-        self.stderr = self._capsys.readouterr().err
-        assert actual == code, self.stderr
-        return json.loads(stdout) if stdout else None
-
-    def follow_advice(self):
-        for command in json.loads(self.stderr.splitlines()[-1])["advice"]:
-            if not command.startswith("eval"):  # `client` reads the endpoints anew
-                self._run(shlex.split(command)[1:], 0)
-
-    def column(self, field):
-        return {node["name"]: node[field] for node in self.run("status")["nodes"]}
-
-    def client(self):
-        endpoints = self.run("env")["KV_ENDPOINTS"]
-        return Client.from_env(endpoints=endpoints, tls=self.cluster.tls, timeout_s=PATIENCE_S, discover=False)
-
-    def voters(self):
-        """How many nodes acknowledge a write at level ALL."""
-        with self.client() as client:
-            return client.put("probe", "x", level="all").acked
 
 
 @pytest.fixture
@@ -188,6 +149,28 @@ def test_lost_data_is_named_at_once(start, history):
     assert shell.voters() == 3
 
 
+def test_node_whose_data_was_moved_keeps_its_writes(start, tmp_path):
+    shell = start(3)
+    assert shell.voters() == 3
+    shell.run("kill n1 n2")
+    with Client(shell.cluster.topology.node("n3").http, timeout_s=60) as client:
+        client.put("order", "paid", level="one")
+    shell.run("kill n3")
+    shell.run("up n1 n2")
+    data_dir = shell.cluster.topology.data_dir("n3")
+    data_dir.rename(tmp_path / "aside")
+
+    for command in ("remove n3", "add n3"):
+        shell.run(command, code=4)
+        assert f"put it back as {data_dir}; then: kv cluster up n3" in shell.stderr
+        assert f"kv cluster {command} --force" in shell.stderr
+
+    (tmp_path / "aside").rename(data_dir)
+    shell.run("up n3")
+    with shell.client() as client:
+        assert client.get_text("order", level="all") == "paid"
+
+
 @pytest.mark.parametrize(
     ("port", "proxy"),
     long_except([("http", False), ("peer", False), ("peer", True), ("link", True)], [("peer", False)]),
@@ -304,8 +287,8 @@ def test_resume_skips_a_dead_node(start):
 @pytest.mark.parametrize(
     ("fault", "remedy"),
     long_except(
-        [("wipe", "add n3"), ("partition n3|n1,n2", "heal"), ("pause n3", "resume n3"), ("kill n3", "up n3")],
-        [("wipe", "add n3")],
+        [("wipe", "add n3 --force"), ("partition n3|n1,n2", "heal"), ("pause n3", "resume n3"), ("kill n3", "up n3")],
+        [("wipe", "add n3 --force")],
     ),
 )
 def test_doctor_gives_the_one_local_remedy(start, fault, remedy):

@@ -11,6 +11,8 @@ from kvcluster.topology import Topology
 from tests.support.commands import ROOT, environment, environment_with_kv
 from tests.support.steady import STEADY, wait_for
 
+STUBS = 'setup_venv() { :; }; run_kv_cluster() { printf %s "${KV_CLUSTER_DIR:-}"; }'
+
 
 @pytest.fixture
 def shell(tmp_path):
@@ -61,11 +63,23 @@ def test_up_starts_a_second_cluster_only_with_options_for_a_new_one(tmp_path, ar
     (tmp_path / "kv-quickstart").mkdir()
     Topology.create(tmp_path / "kv-quickstart", 1).save()
     shutil.copy(ROOT / "cluster" / "up.sh", tmp_path)
-    (tmp_path / "setup.sh").write_text('setup_venv() { :; }; run_kv_cluster() { printf %s "${KV_CLUSTER_DIR:-}"; }')
+    (tmp_path / "setup.sh").write_text((ROOT / "cluster" / "setup.sh").read_text() + STUBS)
 
     done = subprocess.run(["./up.sh", *arguments.split()], cwd=tmp_path, env=environment(), capture_output=True)
 
     assert (done.returncode, done.stdout.decode()) == (0, used)
+
+
+@pytest.mark.parametrize("name", ["quickstart", "up", "down", "status", "kill-leader"])
+def test_help_installs_nothing(shell, tmp_path, name):
+    with (tmp_path / "cluster" / "setup.sh").open("a") as setup:
+        setup.write("setup_venv() { exit 9; }\n")
+    first_sentence = (ROOT / "cluster" / f"{name}.sh").read_text().splitlines()[1].removeprefix("# ")
+
+    printed = shell(f"cluster/{name}.sh --dir demo --help")
+
+    assert printed.startswith(first_sentence)
+    assert "pipefail" not in printed
 
 
 def test_scripts_name_the_quick_start_and_how_to_get_kv(shell, tmp_path):

@@ -129,7 +129,7 @@ async def test_a_wiped_directory_is_refused_under_its_old_name(steady_cluster: C
 
         # The doctor advises replacing the member, not starting it.
         output = await asyncio.to_thread(kv, "--endpoints", cluster.topology.node(leader).http, "doctor")
-        assert f"kv cluster add {victim} --dir" in output.stdout
+        assert f"kv cluster add {victim} --force --dir" in output.stdout
         assert (await client.put(b"still", b"2")).outcome == "committed"
 
     # The wiped node must not report the key as absent: the write at level ALL was on its lost disk.

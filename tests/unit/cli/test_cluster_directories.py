@@ -143,6 +143,7 @@ def test_command_for_hosts_refuses_a_local_directory(capsys, command, flag):
         ("kv-cluster", "", "remove kv3.example.com", "hosts"),
         ("", "kv-production", "add n4", "hosts"),
         ("", "kv-production", "add", "needs HOST"),
+        ("", "kv-production", "add kv4 --force", "kv cluster replace"),
         ("kv-cluster", "kv-production", "add kv4", "hosts"),
         ("kv-cluster", "kv-production", "add n4=kv4", "hosts"),
         ("kv-cluster", "profile", "remove kv3", "hosts"),
@@ -177,6 +178,30 @@ def test_add_and_remove_never_guess_between_two_clusters(monkeypatch, capsys, lo
         assert meant in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("command", ["add", "remove n3"])
+@pytest.mark.parametrize(
+    ("endpoints", "flag", "code"),
+    [
+        ("{other}", "", 2),
+        ("http://db.example:{port}", "", 2),
+        ("{other}", "--dir kv-cluster", 0),
+        ("127.0.0.1:{port},{other}", "", 0),
+        ("http://localhost:{port}", "", 0),
+    ],
+)
+def test_add_and_remove_need_the_flag_if_the_endpoints_disagree(monkeypatch, capsys, command, endpoints, flag, code):
+    make_local("kv-cluster")
+    make_local("other")
+    port = Topology.load(Path("kv-cluster")).node("n2").http_port
+    monkeypatch.setenv("KV_ENDPOINTS", endpoints.format(port=port, other=Topology.load(Path("other")).endpoints[0]))
+    change = Mock(return_value=0)
+    monkeypatch.setattr(members, command.split()[0], change)
+
+    assert kv("cluster", *command.split(), *flag.split())[0] == code
+    assert change.called == (code == 0)
+    assert ("with --dir kv-cluster" in capsys.readouterr().err) == (code == 2)
+
+
 def test_variable_that_names_a_directory_for_hosts_demands_the_flag(monkeypatch, capsys):
     make_hosts("prod")
     monkeypatch.setenv("KV_CLUSTER_DIR", "prod")
@@ -206,7 +231,7 @@ def test_change_uses_the_certificate_of_the_shell_only_if_it_is_for_this_cluster
     make_local("kv-cluster", tls=True)
     client = Mock()
     monkeypatch.setattr("kvstore.client.Client", client)
-    monkeypatch.setattr(members, "add", lambda cluster, connect, *_: connect(cluster.endpoints))
+    monkeypatch.setattr(members, "add", lambda cluster, connect, *_, **__: connect(cluster.endpoints))
 
     assert kv("cluster", "add", "--cacert", ca, "--cert", "root.pem", "--key", "root-key.pem")[0] == 0
     assert Path(client.call_args.kwargs["tls"].cert).name == used

@@ -4,7 +4,9 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -76,6 +78,14 @@ def test_a_reused_pid_is_never_signalled(child: subprocess.Popen[bytes], change:
     assert not processes.send(unrelated, signal.SIGKILL)
     assert processes.wait_dead(unrelated, timeout_s=5)
     assert processes.state(process) == "running"
+
+
+def test_a_pid_that_a_thread_has_taken_is_dead() -> None:
+    with ThreadPoolExecutor(1) as pool:
+        former = Process(pool.submit(threading.get_native_id).result(), started=1, boot="another")
+
+        assert not processes.send(former, signal.SIGCONT)
+        assert processes.wait_dead(former, timeout_s=0)
 
 
 def test_unused_pid_is_dead(child: subprocess.Popen[bytes]) -> None:

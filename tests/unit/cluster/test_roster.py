@@ -121,14 +121,14 @@ def test_first_election_needs_every_founder(topology, term, has_majority):
     wipe(topology, "n4")
     three = roster(topology, view("n1", "n1 n2 n3 n4", term=term), dead="n4")
     assert three.has_majority == has_majority
-    assert advised(three) == (["add n4"] if term else ["up n4"])
+    assert advised(three) == (["add n4 --force"] if term else ["up n4"])
 
 
 def test_stopped_cluster_shows_lost_data_only_for_a_node_that_has_run(topology):
     wipe(topology, "n3", "n4")
     topology.log_path("n4").touch()
     stopped = roster(topology, dead="n1 n2 n3 n4")
-    assert advised(stopped) == ["up n1 n2 n3", "add n4"]
+    assert advised(stopped) == ["up n1 n2 n3", "add n4 --force"]
 
     wipe(topology, "n1", "n2")
     assert advised(stopped) == ["up n1 n2 n3 n4"]
@@ -149,7 +149,7 @@ def test_learner_counts_in_no_majority_and_has_no_data_to_lose(topology):
 def test_advice_restores_the_majority_before_it_changes_members(topology):
     broken = roster(topology, view("n1", "n1 n2 n3 n4"), dead="n2", not_ready={"n4": LOST}, cut="n1|n3")
     assert not broken.has_majority
-    assert advised(broken) == ["heal", "up n2", "add n4"]
+    assert advised(broken) == ["heal", "up n2", "add n4 --force"]
 
 
 def test_paused_nodes_are_resumed_before_dead_ones_start(topology):
@@ -188,7 +188,7 @@ def test_node_is_cut_off_from_a_majority_or_from_its_leader(topology, cut, leade
     assert list(filter(partitioned.is_cut_off, topology.names)) == cut_off.split()
 
 
-@pytest.mark.parametrize(("name", "commands"), [("n3", ["up n3"]), ("n4", ["up n2 n3", "add n4"])])
+@pytest.mark.parametrize(("name", "commands"), [("n3", ["up n3"]), ("n4", ["up n2 n3", "add n4 --force"])])
 def test_only_a_node_that_must_join_needs_the_others_started(topology, name, commands):
     wipe(topology, "n4")
     alone = roster(topology, view("n1", "n1 n2 n3 n4"), dead="n2 n3 n4")

@@ -1,23 +1,24 @@
 """`kv cluster up` and `restart` wait for what can happen, and end at once otherwise."""
 
+from contextlib import nullcontext
 from unittest.mock import Mock
 
 import pytest
 
 from kvcli.display.local_cluster import print_differences
-from kvcluster import members, startup
+from kvcluster import lifecycle, members, startup
 from kvcluster.advice import advice_of
 from kvcluster.faults import cut_pairs, parse_groups
 from kvcluster.roster import Roster
-from kvcluster.supervisor import NotReady
-from kvcluster.topology import Topology
+from kvcluster.supervisor import Cluster, NotReady
+from kvcluster.topology import BadClusterDirectory, Topology, UnknownNode
 
 
 def cluster_with(monkeypatch, topology, *rosters):
     """A cluster whose nodes listen, and whose roster is each of `rosters` in turn."""
     monkeypatch.setattr(Roster, "of", Mock(side_effect=rosters))
     monkeypatch.setattr(startup, "_wait_until_listening", Mock())
-    return Mock(topology=topology)
+    return Mock(topology=topology, locked=lambda: nullcontext(topology))
 
 
 def partitioned(topology, groups, leader):
@@ -58,6 +59,22 @@ def test_directory_whose_nodes_were_all_removed_says_so_and_keeps_its_endpoints(
 
     description = {"endpoints": [topology.node("n1").http], "nodes": [{"name": "n1"}]}
     assert removed.apply_to(description)["endpoints"] == description["endpoints"]
+
+
+def test_node_that_another_program_has_deleted_is_not_started(monkeypatch, tmp_path):
+    monkeypatch.setattr(Cluster, "_start", Mock())
+    Topology.create(tmp_path, 3).save()
+    (tmp_path / "notes").touch()  # keeps the directory after a purge
+    restarting, other = Cluster.open(tmp_path), Cluster.open(tmp_path)
+
+    lifecycle.delete_node(other, "n3")
+    with pytest.raises(UnknownNode):
+        restarting.launch(["n1", "n3"])
+    lifecycle.purge(other)
+    with pytest.raises(BadClusterDirectory):
+        restarting.launch(["n1"])
+
+    assert not Cluster._start.called
 
 
 def test_no_join_is_advised_once_all_nodes_were_removed(monkeypatch, capsys, tmp_path):

@@ -1,0 +1,89 @@
+"""Replaces the data directories of all nodes of a local cluster, or of none, even if the process is killed.
+
+    DIR/n1/data.new           the next data directory, which is written while the node still runs
+    DIR/n1/data.replaced-1    the data directory before the first swap
+    DIR/.swap                 the record of a swap, from its commit until the nodes have become ready
+
+Until the record exists, the old directories are untouched. From then on the new ones are complete and the old nodes are
+stopped, so whoever starts a node first calls `finish`. The caller of each function that writes locks the directory.
+"""
+
+import itertools
+import json
+import shutil
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from kvcluster.topology import Topology
+from kvstore.storage.disk import OsDisk
+from kvstore.util.atomic_file import write_atomically
+
+_RECORD_FILE: Final = ".swap"
+_NEW_DIR: Final = "data.new"
+_REPLACED_PREFIX: Final = "data.replaced-"
+
+
+class Swap(NamedTuple):
+    """`source` identifies what the new data was made from. `replaced` is the name that the old directories get."""
+
+    source: str
+    replaced: str
+
+
+def new_dir(topology: Topology, name: str) -> Path:
+    """Where the node's next data directory is written."""
+    return topology.home(name) / _NEW_DIR
+
+
+def replaced_dirs(topology: Topology, name: str) -> list[Path]:
+    """The node's former data directories."""
+    return list(topology.home(name).glob(f"{_REPLACED_PREFIX}[0-9]*"))
+
+
+def recorded(topology: Topology) -> Swap | None:
+    """The committed swap whose nodes have not been seen ready."""
+    try:
+        return Swap(*json.loads((topology.directory / _RECORD_FILE).read_bytes()))
+    except FileNotFoundError:
+        return None
+
+
+def commit(topology: Topology, source: str) -> Swap:
+    """Decide that the new directories replace the present ones, whose nodes must be stopped."""
+    taken = {path.name for name in topology.names for path in replaced_dirs(topology, name)}
+    candidates = (f"{_REPLACED_PREFIX}{number}" for number in itertools.count(1))
+    swap = Swap(source, next(candidate for candidate in candidates if candidate not in taken))
+    write_atomically(topology.directory / _RECORD_FILE, json.dumps(swap))
+    return swap
+
+
+def is_unfinished(topology: Topology) -> bool:
+    """Whether a swap is committed, and some node still lacks its new directory."""
+    return recorded(topology) is not None and any(new_dir(topology, name).exists() for name in topology.names)
+
+
+def finish(topology: Topology) -> None:
+    """Move the directories of a committed swap into place. Does nothing if there is none."""
+    if (swap := recorded(topology)) is None:
+        return
+
+    for name in topology.names:
+        data_dir = topology.data_dir(name)
+        if new_dir(topology, name).exists():
+            if data_dir.exists():
+                data_dir.rename(data_dir.with_name(swap.replaced))
+            new_dir(topology, name).rename(data_dir)
+            OsDisk().sync_dir(str(topology.home(name)))
+
+
+def forget(topology: Topology) -> None:
+    """Delete the record. It must be gone for good before other new directories are written."""
+    if recorded(topology) is not None:
+        (topology.directory / _RECORD_FILE).unlink()
+        OsDisk().sync_dir(str(topology.directory))
+
+
+def discard_new_dirs(topology: Topology) -> None:
+    """Delete the new directories of a swap that was not committed."""
+    for name in topology.names:
+        shutil.rmtree(new_dir(topology, name), ignore_errors=True)
