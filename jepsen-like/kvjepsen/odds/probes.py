@@ -80,10 +80,7 @@ class ProbedCluster(Protocol):
 
 @dataclass(eq=False)
 class Probe:
-    """One request. `attempt` is its last result, and `reply` is set if it was served.
-
-    `wait_s` is the time until it was served, repetitions included, if it had to be served.
-    """
+    """One request. `attempt` is its last result, and `reply` is set if it was served."""
 
     kind: Kind
     level: str
@@ -93,7 +90,6 @@ class Probe:
     reply: Reply | None = None
     is_committed: bool = False  # its error says that it took effect
     superseded_by: "Probe | None" = None
-    wait_s: float | None = None
 
     def __str__(self) -> str:
         return f"{self.kind.name} at {self.level.upper()}"
@@ -187,6 +183,16 @@ class Probes:
         # The plain puts go first, and are sent in any case, because the availability is computed from them.
         await asyncio.gather(*(expect(probe) for probe in probes if probe.kind is PUT))
         await self._in_parallel(expect, [probe for probe in probes if probe.kind is not PUT])
+
+    async def time_puts(self, levels: Sequence[str]) -> dict[str, float]:
+        """Send one plain put after the other to the last live node. Return the seconds that it took at each level."""
+        waits_s = {}
+        # ONE comes last, or the others would wait for its pending write.
+        for probe in self.plan([PUT], levels[::-1], self.alive[-1:]):
+            began = self._loop.time()
+            if not self.wrong and await self._insist(probe) is not None:
+                waits_s[probe.level] = round(self._loop.time() - began, 4)
+        return waits_s
 
     async def _write_and_read(self, probe: Probe, more_reads: Sequence[Kind]) -> None:
         for first, request in self._first_requests(probe):
@@ -412,13 +418,11 @@ class Probes:
         is_local = probe.level == "one" and not (isinstance(probe.kind, Read) and probe.kind.follows)
         is_prompt = is_local and not probe.kind.is_slow
         patience_s = _ONE_S_MAX if is_prompt and self._cluster.has_virtual_time else PATIENCE_S
-        began = self._loop.time()
-        until = began + patience_s
+        until = self._loop.time() + patience_s
         failures = []
         while (left_s := until - self._loop.time()) > 0:
             attempt = await self._send(probe, request or probe.kind.request, left_s, written, grace_s=0.0)
             if probe.reply is not None:
-                probe.wait_s = self._loop.time() - began
                 return probe.reply
             failures.append(attempt)
             await asyncio.sleep(_RETRY_PAUSE_S)

@@ -52,7 +52,7 @@ class Observation:
     node that was leading when the nodes failed. `kinds` has the outcome at QUORUM of each other request that was sent
     (kinds.py), and `errors` the error code of those that a live majority did not serve. `new_cluster` says that the
     cluster had run no trial before. `in_flight` is set if a minority failed. `late` says that the leader may have
-    noticed the fault before the first requests arrived, even in the repetitions. `waits_s` has the longest wait of a
+    noticed the fault before the first requests arrived, even in the repetitions. `waits_s` has the wait of one
     plain put at each level that was served.
 
     Trials that were stored by version 0.11 or earlier have no `kinds`, those of 0.16 or earlier no `in_flight`, those

@@ -194,17 +194,8 @@ async def run_trial(
         in_flight=total([run.in_flight for run in runs]) if trial.fails_minority else None,
         late=is_late,
         requests=sum(run.requests for run in runs),
-        waits_s=_longest_waits_s(probes),
+        waits_s=runs[0].waits_s,
     )
-
-
-def _longest_waits_s(probes: Sequence[Probe]) -> dict[str, float]:
-    """The longest wait of a plain put at each level that was served."""
-    waits_s: dict[str, float] = {}
-    for probe in probes:
-        if probe.kind is PUT and probe.wait_s is not None:
-            waits_s[probe.level] = max(waits_s.get(probe.level, 0.0), round(probe.wait_s, 4))
-    return waits_s
 
 
 def _ways_to_kill(trial: Trial, fault: NodeFailure, name: str, *, thorough: bool) -> list[bool]:
@@ -240,6 +231,7 @@ class _Fault:
         self.judged: list[Probe] = []
         self.wrong: list[str] = []
         self.requests = 0
+        self.waits_s: dict[str, float] = {}
         self.is_late = False
         self.in_flight: InFlightCount = total([])
 
@@ -330,6 +322,8 @@ class _Fault:
             await probes.expect_service(service, to_serve, created_at)
             await asyncio.gather(*refusals)
             self.judged = [probe for probe in (*at_once, *held, *service, *later) if probe.attempt is not None]
+            # Only now, because the many requests above would be most of what a put waits for.
+            self.waits_s = await probes.time_puts(served)
 
             if trial.has_quorum:
                 await in_flight.wait()  # the majority must finish the writes in flight without the failed nodes
