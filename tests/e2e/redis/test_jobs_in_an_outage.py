@@ -12,8 +12,10 @@ import pytest
 
 from kvcluster.faults import heal, partition
 from kvcluster.lifecycle import bring_up
+from kvcluster.topology import HOST
 from tests.support.programs.gated_workers import GatedWorkers
 from tests.support.programs.job_libraries import WORKERS, Application, install
+from tests.support.programs.redis_haproxy import running_haproxy
 from tests.support.programs.sentinel_fleet import (
     PATIENCE_S,
     OtherLanguageApplication,
@@ -25,9 +27,9 @@ from tests.support.steady import wait_for
 pytestmark = pytest.mark.long
 
 OUTAGE_S = 8
-# The settings of docs/guides/jobs.md, with the address of one node, and those of docs/guides/redis-failover.md.
+# The settings of docs/guides/jobs.md, with the address of one node or of HAProxy, and those of docs/guides/redis-failover.md.
 SETUPS = [
-    *((library, "direct") for library in (*WORKERS, "bullmq")),
+    *((library, route) for route in ("direct", "haproxy") for library in (*WORKERS, "bullmq")),
     *((library, "sentinel") for library in ("celery", "rq", "dramatiq", "arq", "bullmq", "sidekiq")),
 ]
 
@@ -59,13 +61,26 @@ def cluster(tmp_path):
         cluster.kill(name)
 
 
+@pytest.fixture
+def address(settings, cluster, tmp_path):
+    """What the workers connect to, and the node that serves them."""
+    if settings == "haproxy":
+        with running_haproxy(cluster, tmp_path) as ports:
+            yield f"{HOST}:{ports.redis}", "n1"
+    else:
+        leader = wait_for(cluster.leader)
+        yield cluster.topology.node(leader).redis, leader
+
+
 @pytest.mark.parametrize(("library", "settings"), SETUPS)
-def test_job_that_succeeds_in_an_outage_is_not_recorded_as_failed(library, settings, programs, cluster, tmp_path):
+def test_job_that_succeeds_in_an_outage_is_not_recorded_as_failed(
+    library, settings, programs, cluster, address, tmp_path
+):
     topology = cluster.topology
-    leader = wait_for(cluster.leader)
-    others = ",".join(name for name in topology.names if name != leader)
-    if settings == "direct":
-        app = Application(library, programs, f"redis://{topology.node(leader).redis}/1", tmp_path / library)
+    host_and_port, serving = address
+    others = ",".join(name for name in topology.names if name != serving)
+    if settings != "sentinel":
+        app = Application(library, programs, f"redis://{host_and_port}/1", tmp_path / library)
     else:
         kind = OtherLanguageApplication if library == "sidekiq" else SentinelApplication
         nodes = {"REDIS_NODES": ",".join(node.redis for node in topology.nodes)}
@@ -74,7 +89,7 @@ def test_job_that_succeeds_in_an_outage_is_not_recorded_as_failed(library, setti
     with closing(GatedWorkers(app)) as workers:
         workers.hold_jobs()
 
-        partition(topology, f"{leader}|{others}")
+        partition(topology, f"{serving}|{others}")
         workers.open_gate()
         time.sleep(OUTAGE_S)
         heal(topology)

@@ -4,11 +4,8 @@ KV_TEST_JOBS names a folder in which the libraries' environment is kept. KV_TEST
 phase. With KV_TEST_TIMED=1, for an otherwise idle machine, each library must also resume within RESUME_S_MAX.
 """
 
-import csv
 import os
 import re
-import shutil
-import subprocess
 import sys
 import time
 from collections import defaultdict
@@ -19,8 +16,6 @@ from pathlib import Path
 from runpy import run_path
 from threading import Event
 from types import SimpleNamespace
-from typing import NamedTuple
-from urllib.request import urlopen
 
 import pytest
 from redis import Redis, RedisError
@@ -28,10 +23,11 @@ from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
 from kvcluster.faults import heal, partition
-from kvcluster.topology import HOST, free_ports
+from kvcluster.topology import HOST
 from tests.support.commands import kv
 from tests.support.programs.app_users import admit
-from tests.support.programs.job_libraries import ROOT, RQ_LOCKS, install
+from tests.support.programs.job_libraries import RQ_LOCKS, install
+from tests.support.programs.redis_haproxy import running_haproxy
 from tests.support.programs.sentinel_fleet import (
     OTHER_LANGUAGES,
     PATIENCE_S,
@@ -50,7 +46,6 @@ FAULT_PHASE_S = float(os.environ.get("KV_TEST_JOBS_SECONDS", "60"))
 RESUME_S_MAX = {"kill": 3, "freeze": 10}
 CACHE_BYTES_MAX = 500_000  # ten of Django's pages
 RETRY = Retry(ConstantBackoff(0.1), retries=1_000)
-HAPROXY = shutil.which("haproxy", path=f"{os.environ['PATH']}{os.pathsep}/usr/sbin")
 
 
 @pytest.fixture(scope="module")
@@ -255,45 +250,10 @@ def test_sentinel_ports_and_subscriber_counts_span_nodes_and_workers(steady_clus
         wait_for(lambda: {*map(counts, clients[:2])} == {(2, 1, 4)})
 
 
-class HaproxyPorts(NamedTuple):
-    redis: int
-    stats: int
-
-    def all_nodes_up(self):
-        """Whether every node has passed its last check. After a failed check, or none, the status is like `UP 1/2`."""
-        with suppress(OSError), urlopen(f"http://{HOST}:{self.stats}/;csv", timeout=PATIENCE_S) as response:
-            rows = csv.DictReader(response.read().decode().splitlines())
-            return [row["status"] for row in rows if row["svname"] in ("n1", "n2", "n3")] == ["UP"] * 3
-        return False
-
-
 @pytest.fixture
 def start_haproxy(tmp_path):
-    """A function that starts HAProxy with the shipped file, and returns its ports once it has checked every node.
-
-    `fall` is the number of failed checks after which HAProxy closes the connections to a node.
-    """
-    if HAPROXY is None:
-        pytest.skip("needs haproxy")
     with ExitStack() as stack:
-
-        def start(cluster, fall=None):
-            ports = HaproxyPorts(*free_ports(2))
-            config = (ROOT / "cluster/deploy/haproxy/redis.cfg").read_text()
-            config = config.replace("127.0.0.1:6379", f"{HOST}:{ports.redis}")
-            if fall is not None:
-                config = config.replace("fall 2", f"fall {fall}")
-            config += f"\nlisten stats\n    bind {HOST}:{ports.stats}\n    mode http\n    stats uri /\n"
-            for number, node in enumerate(cluster.topology.nodes, 1):
-                http_port = node.http.rpartition(":")[2]
-                config = config.replace(f"10.0.0.{number}:6379 port 8480", f"{node.redis} port {http_port}")
-            (tmp_path / "redis.cfg").write_text(config)
-            process = stack.enter_context(subprocess.Popen([HAPROXY, "-db", "-f", tmp_path / "redis.cfg"]))
-            stack.callback(process.kill)
-            wait_for(ports.all_nodes_up)
-            return ports
-
-        yield start
+        yield lambda cluster, fall=None: stack.enter_context(running_haproxy(cluster, tmp_path, fall))
 
 
 @pytest.mark.parametrize("failover", ["sentinel", "haproxy"])

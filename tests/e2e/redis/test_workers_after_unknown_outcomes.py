@@ -1,4 +1,4 @@
-"""Job libraries stop at UNKNOWNOUTCOME, so their workers must get a closed connection in its place."""
+"""Job libraries stop at UNKNOWNOUTCOME, so their workers must get their reply or a closed connection in its place."""
 
 import asyncio
 import os
@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from kvstore.errors import DeadlineExceeded
-from kvstore.redis.transactions.executor import Executor
 from tests.support.programs.job_libraries import WORKERS, Application, install
 from tests.support.servers.redis_server import TextRedisFixture
 
@@ -26,8 +25,9 @@ async def test_worker_survives_unknown_outcomes(library, tmp_path, monkeypatch):
         pytest.skip("the job queue libraries could not be installed (cluster/install-extras.sh --jobs DIR)")
     failed_writes = []
 
-    async def time_out(*write):
-        failed_writes.append(write)
+    async def time_out(op, *, timeout_s, **_):
+        await asyncio.sleep(timeout_s)
+        failed_writes.append(op)
         raise DeadlineExceeded("the leader is gone")
 
     async def wait_until(condition):
@@ -43,7 +43,7 @@ async def test_worker_survives_unknown_outcomes(library, tmp_path, monkeypatch):
             await wait_until(lambda: server.server._services.blocked_clients)
 
             with monkeypatch.context() as outage:
-                outage.setattr(Executor, "write_steps", time_out)
+                outage.setattr(server.store, "write", time_out)
                 await wait_until(lambda: len(failed_writes) >= 3)
 
             app.produce(3, 0)
