@@ -116,6 +116,8 @@ def _cluster_factory(
     ) -> Cluster:
         directory = parent / f"cluster-{len(started) + 1}"
         started[directory] = None  # so that it is torn down even if it fails to start
+        if redis:
+            env = {"KV_REDIS_FLUSH_ALL": "true", **env}  # tests clean up with FLUSHALL
         cluster = bring_up(
             directory, nodes, timeout_s, env=env, proxy=proxy, redis=redis, etcd=etcd, tls=tls, program=program
         )

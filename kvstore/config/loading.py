@@ -68,6 +68,7 @@ class ServerConfig:
     token_seconds: int
     jwt_keys: str
     redis_master_names: tuple[str, ...]
+    redis_flush_all: bool = False
     connections_per_address: int
     workers: int
     jwt_audience: str

@@ -342,6 +342,14 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "Names under which Sentinel clients find this cluster. The same on all nodes.",
     ),
     _setting(
+        "redis_flush_all",
+        "true|false",
+        False,
+        switch,
+        "Allow `FLUSHALL`, and `FLUSHDB` in database 0. They also delete the keys of kv, HTTP and etcd clients, so "
+        "this is for a store that only Redis clients use.",
+    ),
+    _setting(
         "connections_per_address",
         "N",
         limits.HTTP_CONNECTIONS_PER_ADDRESS_MAX,

@@ -15,6 +15,7 @@ From the top down; each part imports only those below it:
     publisher_throttle.py  slows publishers while deliveries lag
     transactions/   computes commands on this node's state, and writes their changes with guards
     cache_reads.py  reports reads of cached keys, so that they are evicted later
+    expiries.py     tells the expiry of a string from its deletion
     lua/            the process that runs scripts
     patterns.py     patterns of keys and channels
     deadline.py     how long a command may queue

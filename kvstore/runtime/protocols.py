@@ -74,6 +74,7 @@ def servers(
             listen=config.listen_redis,
             per_address=per_address,
             consensus=cluster.consensus,
+            flush_all=config.redis_flush_all,
             master_names=config.redis_master_names,
             advertised=partial(config.advertised, "redis"),
             listen_sentinel=None if in_worker else config.listen_sentinel,

@@ -151,7 +151,7 @@ class InProcessStore:
         metrics = Metrics()
         options: dict[str, Any] = {"listen": (_HOST, 0), "gate": authenticator, "shutdown_s": 0.0, "drain_s": 0.0}
         self._http = FaultyHttpServer(node, metrics, **options)
-        self._redis = RedisServer(node, metrics, **options)
+        self._redis = RedisServer(node, metrics, flush_all=True, **options)
         for server in (self._http, self._redis):
             await server.start()
             self._exit_stack.push_async_callback(server.close)

@@ -95,7 +95,12 @@ class Trial:
         self._accounts = Accounts()
         self._accounts.add_user("app", "app", ["read", "write", "delete"], b"a/")
         self._server = RedisServer(
-            self._accounts.store, Metrics(), listen=("127.0.0.1", 0), drain_s=0.0, gate=self._accounts.gate
+            self._accounts.store,
+            Metrics(),
+            listen=("127.0.0.1", 0),
+            drain_s=0.0,
+            gate=self._accounts.gate,
+            flush_all=True,
         )
 
     async def __aenter__(self) -> "Trial":

@@ -456,15 +456,15 @@ async def wait(client: Client, arguments: list[bytes]) -> Reply:
 
     while True:
         count = 0
+        is_on_all = False
         if index is None and await _catch_up_with_last_write(client):
             index = store.read_now(arguments[0], Level.QUORUM).applied_index  # any key will do
         if index is not None:
             cluster = await store.cluster()
-            count = sum(
-                member.voter and member.applied_index is not None and member.applied_index >= index
-                for member in cluster.members
-            )
-        if count >= wanted_count or loop.time() >= deadline:
+            has_write = [(member.applied_index or 0) >= index for member in cluster.members if member.voter]
+            count = max(sum(has_write) - 1, 0)  # one of them is the master
+            is_on_all = all(has_write)
+        if count >= wanted_count or is_on_all or loop.time() >= deadline:
             return count
 
         # No event announces that another member has applied the write, so poll.
@@ -543,9 +543,9 @@ LEVEL_COMMANDS: Final = (
         ("blocking",),
         "generic",
         "3.0.0",
-        "The number of voters that have applied this connection's last write.",
-        "Every voter counts, the leader and this node among them: all of three nodes is 3. Not above "
-        f"{limits.TIMEOUT_MS_MAX // 1_000} s, which timeout 0 means, too.",
+        "The number of replicas that have applied this connection's last write.",
+        "The replicas are the voters other than the leader. It returns at once if all have the write, and waits "
+        f"{limits.TIMEOUT_MS_MAX // 1_000} s at most, also with timeout 0.",
         served=wait,
         needs="known",
     ),

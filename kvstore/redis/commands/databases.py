@@ -257,6 +257,22 @@ def _flushes_everything(arguments: list[bytes]) -> bool:
     return upper(arguments[0]) == "FLUSHALL"
 
 
+def check_flush(client: Client, command: Command, database: int) -> None:
+    """Raises CommandError if FLUSHDB or FLUSHALL, sent in `database`, could delete the keys of other protocols.
+
+    That does not depend on what is stored, so that a program fails in its tests, and not only in production.
+    """
+    if client.services.allows_flush_all or (command.name == "FLUSHDB" and database != 0):
+        return
+
+    client.permit(permissions.on_prefix(DELETE, b""))  # no setting would help a user who lacks this
+    refused = "FLUSHALL" if command.name == "FLUSHALL" else "FLUSHDB in database 0"
+    raise CommandError(
+        f"{refused} would also delete the keys of kv, HTTP and etcd clients: use database 1 (redis://HOST/1) and "
+        "FLUSHDB, or start the nodes with --redis-flush-all true if only Redis clients use this store"
+    )
+
+
 def _queued_flush(client: Client, view: View, arguments: list[bytes]) -> Reply:
     everything = _flushes_everything(arguments)
     prefix = b"" if everything else view.context.prefix
@@ -347,6 +363,7 @@ _FLUSHDB: Final = Command(
     "server",
     "1.0.0",
     "Deletes the keys of the selected database.",
+    "Refused by default if it would empty database 0. "
     f"Not atomic: {limits.REDIS_FLUSHED_KEYS_MAX} keys at a time. In `MULTI` it is atomic, for up to "
     f"{_QUEUED_FLUSH_KEYS_MAX:,} keys. See Databases.",
     served=flush,

@@ -1,6 +1,6 @@
 """Keyspace notifications: their channels, and what a subscription to them needs.
 
-    __keyspace@N__:KEY          the message is what happened to the string KEY of database N: set, or del
+    __keyspace@N__:KEY          the message is what happened to the string KEY of database N: set, del or expired
     __keyevent@N__:set, :del    the message is the key
     __keyevent@N__:expired      the message is the key, of any type
 
@@ -10,6 +10,7 @@ Nothing is left out: a subscriber that is too slow is disconnected.
 
 import asyncio
 from collections.abc import Callable
+from contextlib import ExitStack
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -40,9 +41,11 @@ _KEYSPACE: Final = [b"__keyspace@%d__:" % database for database in _DATABASES]
 _KEYEVENT: Final = [b"__keyevent@%d__:" % database for database in _DATABASES]
 _SET: Final = b"set"
 _DEL: Final = b"del"
+_EXPIRED: Final = b"expired"
 _CHANGE_ITEMS: Final = 4  # the work of forwarding one change, in items of `kvstore.util.slices`
 
-Messages = Callable[[Change], list[Push]]
+Messages = Callable[[Change, bool], list[Push]]
+"""Takes a change, and whether it is an expiry."""
 
 
 class Topic(NamedTuple):
@@ -122,11 +125,14 @@ def _messages(head: list[bytes], literal: bytes, matches: Callable[[bytes], bool
     # Before 0.12.0, the keys of other databases could be selected only by their stored names, in database 0.
     uses_stored_names = literal.startswith(_KEYSPACE[0] + b"__db")
 
-    def messages(change: Change) -> list[Push]:
+    def messages(change: Change, is_expiry: bool) -> list[Push]:
         database = 0 if uses_stored_names else database_of(change.key)
         key = change.key.removeprefix(database_prefix(database))
-        event = _DEL if change.record is None else _SET
-        notifications = (_KEYSPACE[database] + key, event), (_KEYEVENT[database] + event, key)
+        if change.record is None and is_expiry:  # the state machine publishes to the event's channel
+            notifications = [(_KEYSPACE[database] + key, _EXPIRED)]
+        else:
+            event = _DEL if change.record is None else _SET
+            notifications = [(_KEYSPACE[database] + key, event), (_KEYEVENT[database] + event, key)]
         return [Push([*head, channel, message]) for channel, message in notifications if matches(channel)]
 
     return messages
@@ -151,11 +157,14 @@ class Listener:
         self._client = client
         self._watch = watch
         self._messages = messages
+        self._recording = ExitStack()
+        self._recording.enter_context(client.services.expiries.recording())
         self._tasks = Tasks("keyspace notifications", client.services.loop)
         self._task: asyncio.Task[None] | None = self._tasks.start(self._forward())
 
     def end(self) -> None:
         """Unsubscribe."""
+        self._recording.close()
         self._watch.close()
         if self._task is not None and self._task is not asyncio.current_task():
             self._task.cancel()
@@ -169,6 +178,7 @@ class Listener:
     async def _forward_changes(self) -> None:
         client = self._client
         loop = client.services.loop
+        expiries = client.services.expiries
         while True:
             changes = await self._watch.changes(loop.time() + limits.WATCH_PROGRESS_S)
             if not isinstance(changes, list):  # the watch has ended
@@ -179,7 +189,9 @@ class Listener:
                 if not self._watch.allowed():
                     client.end(self._refusal())
                     return
-                client.push(*chain.from_iterable(map(self._messages, part)))
+                client.push(
+                    *chain.from_iterable(self._messages(change, change.revision in expiries) for change in part)
+                )
                 if not await client.writable():
                     return
 

@@ -137,7 +137,7 @@ _CONFIG: Final = {
     "appendonly": "yes",
     "databases": str(limits.REDIS_DATABASES),
     "maxclients": str(limits.REDIS_CONNECTIONS_MAX),
-    "notify-keyspace-events": "KEg$x",
+    "notify-keyspace-events": "Ex",  # of the other classes, only some events are sent
     "proto-max-bulk-len": str(limits.VALUE_BYTES_MAX),
     "save": "",
     "timeout": "0",

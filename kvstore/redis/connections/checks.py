@@ -6,6 +6,7 @@ from kvstore import limits
 from kvstore.model import permissions
 from kvstore.model.primitives import Level, database_prefix
 from kvstore.redis.command import Client, Command
+from kvstore.redis.commands.databases import check_flush
 from kvstore.redis.commands.scripts import link_queued_script
 from kvstore.redis.commands.sentinel import SENTINEL_PORT_COMMANDS
 from kvstore.redis.commands.unsupported import UNSUPPORTED
@@ -50,6 +51,8 @@ def check_command(client: Client, command: Command | None, arguments: list[bytes
             link_queued_script(session, command, arguments)  # first, because its permissions depend on the script
     if client.services.authenticator.enabled and command.needs != "open":
         client.permit(need_of(command, arguments))
+    if command.needs == "database":
+        check_flush(client, command, session.database if session.queue is None else session.queued_database)
 
     will_be_queued = session.queue is not None and command.name not in CONTROL
     if session.write_level is Level.ONE and command.writes and (will_be_queued or not command.at_one):

@@ -17,6 +17,7 @@ script that uses up its processor time ends the process.
 """
 
 import math
+import os
 import resource
 import signal
 import sys
@@ -84,6 +85,9 @@ class Sandbox:
         for library, members in functions.items():
             guarded_members = {name.encode(): _guarded(function) for name, function in members.items()}
             tables[library.encode()] = lua.table_from(guarded_members)
+
+        # Every process would otherwise draw the same numbers. C's generator takes a seed of 31 bits.
+        lua.execute(b"math.randomseed(%d)" % (int.from_bytes(os.urandom(4)) >> 1))
 
         sandbox = Path(__file__).with_name("sandbox.lua").read_bytes()
         self._run = lua.execute(sandbox, lua.table_from(tables), null, _SCRIPTS_MAX, _COMPILED_BYTES_MAX)

@@ -27,7 +27,7 @@ from tests.support.steady import wait_for
 pytestmark = pytest.mark.long
 
 OUTAGE_S = 8
-# The settings of docs/guides/jobs.md, with the address of one node or of HAProxy, and those of docs/guides/redis-failover.md.
+# The settings of docs/guides/jobs.md, with the address of one node or of HAProxy, and those of redis-failover.md.
 SETUPS = [
     *((library, route) for route in ("direct", "haproxy") for library in (*WORKERS, "bullmq")),
     *((library, "sentinel") for library in ("celery", "rq", "dramatiq", "arq", "bullmq", "sidekiq")),

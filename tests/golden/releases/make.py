@@ -199,6 +199,7 @@ class Node:
     def start(self, *settings: str) -> None:
         """Start the process without waiting for it. `settings` override those of the node."""
         env = {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
+        env["KV_REDIS_FLUSH_ALL"] = "true"  # not as a flag, which releases before 0.21 would refuse
         with (self.home / f"{self.name}.log").open("ab") as log:
             self.process = subprocess.Popen([*self._command, *settings], env=env, stderr=log)
 

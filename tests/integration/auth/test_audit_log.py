@@ -40,7 +40,7 @@ class AuditFixture(AuthHttpFixture):
         self.gate = Authenticator(self.store, audit=self.audit)
         options: dict[str, Any] = {"listen": ("127.0.0.1", 0), "shutdown_s": 2.0, "gate": self.gate}
         self.server = HttpServer(self.store, Metrics(), **options)
-        self.redis = RedisServer(self.store, Metrics(), drain_s=0.1, **options)
+        self.redis = RedisServer(self.store, Metrics(), drain_s=0.1, flush_all=True, **options)
 
     async def connect_redis(self, user: str | None = None) -> RedisConnection:
         conn = RedisConnection(*await asyncio.open_connection(*self.redis.address))

@@ -47,7 +47,7 @@ class AuthRedisFixture(Accounts):
     def __init__(self) -> None:
         super().__init__()
         self.server = RedisServer(
-            self.store, Metrics(), listen=("127.0.0.1", 0), shutdown_s=2.0, drain_s=0.1, gate=self.gate
+            self.store, Metrics(), listen=("127.0.0.1", 0), shutdown_s=2.0, drain_s=0.1, gate=self.gate, flush_all=True
         )
         self.connections: list[Connection] = []
 

@@ -173,3 +173,29 @@ def test_expiry_of_any_type_is_published_but_no_delete_or_eviction(store, cache)
         store.client().put("leased", "v", ttl=60)
         store.advance(61)
         assert next_message(subscriber) == (b"__keyevent@0__:expired", b"leased")
+
+
+def test_keyspace_channel_tells_an_expiry_from_a_delete(store, cache):
+    with cache.pubsub() as subscriber:
+        subscriber.subscribe("__keyevent@2__:del")
+        subscriber.psubscribe("__keyspace@2__:*")
+        for _ in range(2):
+            next_message(subscriber)
+
+        cache.set("timed", 1, ex=60)
+        store.client().put("__db2__:leased", "v", ttl=120)
+        for _ in range(2):
+            store.advance(61)
+        cache.set("deleted", 1, ex=60)
+        cache.delete("deleted")
+
+        messages = [next_message(subscriber) for _ in range(7)]
+
+    messages.remove((b"__keyevent@2__:del", b"deleted"))
+    assert [b"%b %b" % (channel.removeprefix(b"__keyspace@2__:"), event) for channel, event in messages] == [
+        *(b"timed set", b"leased set", b"timed expired", b"leased expired", b"deleted set", b"deleted del")
+    ]
+
+
+def test_config_claims_only_the_class_of_events_that_is_sent_for_every_type(cache):
+    assert cache.config_get("notify-keyspace-events") == {"notify-keyspace-events": "Ex"}

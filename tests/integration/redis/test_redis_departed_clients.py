@@ -24,7 +24,7 @@ BLOCKING = [
     "XREAD BLOCK 0 STREAMS s $",
     "XREADGROUP GROUP g old BLOCK 0 STREAMS s >",
     "XREADGROUP GROUP g old BLOCK 0 NOACK STREAMS s >",
-    "WAIT 5 0",
+    "WAIT 1 0",
 ]
 
 
@@ -55,6 +55,7 @@ async def check_nothing_is_taken(redis):
 
 @pytest.mark.parametrize("command", BLOCKING)
 async def test_a_blocking_command_ends_with_its_connection(server, redis, command):
+    server.add_replicas(lags=[1])  # so that WAIT blocks
     await redis("XGROUP CREATE s g $ MKSTREAM")
     client = await server.blocked(command)
     assert "blocked_clients:1\r\n" in await redis("INFO clients")
@@ -146,7 +147,7 @@ async def test_wait_at_level_one_outlasts_an_outage(server, redis):
 
     server.store.not_ready = "no quorum"
     server.store.commit_pending()
-    assert await redis.read() == 1
+    assert await redis.read() == 0
 
 
 async def test_a_refusal_for_one_stream_does_not_hide_the_events_of_another(server, redis):

@@ -306,3 +306,10 @@ async def test_large_replies_to_and_from_a_script_are_converted_in_slices(redis,
 
     assert running.result() == [1, names]
     assert 0 < most_in_a_turn <= 2 * limits.TURN_ITEMS_MAX
+
+
+async def test_nodes_draw_different_random_numbers(redis):
+    script = "return {math.random(1e9), math.random(1e9)}"
+    async with TextRedisFixture(LEVEL) as other_node:
+        other = await other_node.connect()
+        assert await redis("EVAL", script, 0) != await other("EVAL", script, 0)

@@ -139,7 +139,7 @@ async def connect_to_redis():
 
 @pytest.fixture
 async def servers(connect_to_redis):
-    server = RedisServer(MemoryStore(), Metrics(), listen=("127.0.0.1", 0), drain_s=0.0)
+    server = RedisServer(MemoryStore(), Metrics(), listen=("127.0.0.1", 0), drain_s=0.0, flush_all=True)
     await server.start()
     try:
         ours = TypedConnection(*await asyncio.open_connection(*server.address))

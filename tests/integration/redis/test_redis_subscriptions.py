@@ -5,6 +5,7 @@ from structlog.testing import capture_logs
 
 from kvstore import limits
 from kvstore.model import commands
+from tests.support.servers.memory_store import TERM
 from tests.support.servers.redis_server import RedisFixture, error_text
 
 
@@ -122,3 +123,17 @@ async def test_each_database_has_its_own_channels(node, command, name, channel, 
         await writer.call("SELECT", database)
         await writer.call("SET", key, 1)
     assert (await subscriber.read())[-2:] == [channel, message]
+
+
+async def test_expiry_is_reported_although_its_entry_writes_the_key_again(node: RedisFixture) -> None:
+    store = node.store
+    conn = await node.connect()
+    lease = store.apply(commands.grant(60_000)).revision
+    store.apply(commands.put(b"k", b"old", lease=lease))
+    await conn.call("SUBSCRIBE", "__keyspace@0__:k")
+
+    ops = [commands.expire(TERM, [lease]), commands.put(b"k", b"new")]
+    store._apply_entry(commands.decode(commands.encode(ops, store._tick(), commands.ClockReading(0))))
+    store.apply(commands.delete(b"k"))
+
+    assert [(await conn.read())[2] for _ in range(3)] == [b"expired", b"set", b"del"]

@@ -109,7 +109,7 @@ async def redis_sender(accounts: Accounts, *, in_transaction: bool = False) -> A
         return {b"-NOPERM": FORBIDDEN, b"-NOAUTH": UNAUTHENTICATED}.get(word, ALLOWED)
 
     async with running_server(
-        RedisServer(accounts.store, Metrics(), gate=accounts.gate, drain_s=0.05, **SERVER_OPTIONS)
+        RedisServer(accounts.store, Metrics(), flush_all=True, gate=accounts.gate, drain_s=0.05, **SERVER_OPTIONS)
     ) as connect:
         yield send
 

@@ -94,7 +94,7 @@ class RedisFixture:
     def __init__(self, level: int = LEVEL, **options: Any) -> None:
         self.store = MemoryStore(level)
         self.metrics = Metrics()
-        self.server = RedisServer(self.store, self.metrics, listen=("127.0.0.1", 0), **options)
+        self.server = RedisServer(self.store, self.metrics, listen=("127.0.0.1", 0), **{"flush_all": True, **options})
         self.connections: list[RedisConnection] = []
 
     async def __aenter__(self):
@@ -124,6 +124,18 @@ class RedisFixture:
         port = client.writer.get_extra_info("sockname")[1]
         (connection,) = (each for each in self.server._connections if each.session.address.endswith(f":{port}"))
         return connection
+
+    def add_replicas(self, lags):
+        """Make the store report a further voter for each of `lags`, which is so many entries behind."""
+        cluster = self.store.cluster
+
+        async def with_replicas():
+            view = await cluster()
+            (leader,) = view.members
+            replicas = [leader._replace(role="follower", applied_index=leader.applied_index - lag) for lag in lags]
+            return view._replace(members=[leader, *replicas])
+
+        self.store.cluster = with_replicas
 
     def value(self, key: bytes) -> bytes | None:
         record = self.store.records.get(key)

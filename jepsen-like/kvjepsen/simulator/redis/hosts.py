@@ -162,7 +162,13 @@ class RedisHosts:
 
         consensus = node.consensus if isinstance(node, Replica) else node.engine
         server = RedisServer(
-            node, Metrics(), listen=address, gate=gate, consensus=consensus, per_address=CONNECTIONS_PER_ADDRESS_MAX
+            node,
+            Metrics(),
+            listen=address,
+            gate=gate,
+            flush_all=True,
+            consensus=consensus,
+            per_address=CONNECTIONS_PER_ADDRESS_MAX,
         )
         server.listener.listens_elsewhere(address)
         self.running[process.loop] = Host(process, node, server, gate)
