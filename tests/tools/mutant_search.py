@@ -82,6 +82,8 @@ _SEARCHES: Final = {
     "busy-reports-ignored": _with_fault("Violation: a long turn has deposed", "long-turn"),
     "frozen-reported-busy": _with_fault("Violation: a failed leader is not", "long-turn"),
     "hold-ignored": _with_fault("Violation: the held level has risen", "hold"),
+    "downtime-uncounted": _with_fault("Violation: expired late", "blackout", "expiry"),
+    "downtime-by-leader-alone": _with_fault("Violation: expired early", "set-clock", "expiry"),
     "outage-forgotten": _with_fault("Violation: expired late", "outage", "expiry"),
     "member-by-name": Search("InvariantBroken", lambda plan: plan.shape.keeps_log),
     "joiner-founds": Search("InvariantBroken", lambda plan: plan.spares),

@@ -80,9 +80,9 @@ class Excuse(Enum):
     # Expiry
     EXTENDED_LEASE = "lease ended late", "A lease gets extra time where its holder could not renew it", _EXPIRY
     NO_COMMITS = "key expired late in an outage", "While the cluster commits writes, a due key is deleted", _EXPIRY
-    DOWNTIME = "key expired late after a downtime", "keys that expired in the downtime can still be read", _EXPIRY
+    DOWNTIME = "key expired late after a downtime", "less 2.1 s for the drift between clocks", _EXPIRY
     STALLED_MESSAGE = "deadline delayed", "An election delays deadlines by the time that one message takes", _EXPIRY
-    EARLY_EXPIRY = "downtime not subtracted under wrong clocks", "older keys expire early by as much", _EXPIRY
+    EARLY_EXPIRY = "key expired early by a majority's clocks", "older keys expire early by as much", _EXPIRY
 
     # Liveness
     FAULT_UNDER_LOAD = "instability during a fault", "can cause an election, end a lease, and delay or fail requests"

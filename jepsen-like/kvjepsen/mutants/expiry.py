@@ -8,6 +8,7 @@ from unittest import mock
 from kvjepsen.mutants import Patch
 from kvstore.model import commands
 from kvstore.node.clocks.expiry_clock import ExpiryClock
+from kvstore.node.clocks.monitor import ClockMonitor
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.leases.lease_timers import LeaseTimers
 from kvstore.state.effects import expiry
@@ -59,6 +60,21 @@ def downtime_for_all_keys() -> Patch:
         return min(original(self, deadline), deadline_ms - downtime_ms)
 
     return mock.patch.object(Deadlines, "_due_ms", credited)
+
+
+def downtime_uncounted() -> Patch:
+    """The cluster's downtime does not count against any time to live."""
+    return mock.patch.object(Deadlines, "confirm_offset", return_value=None)
+
+
+def downtime_by_leader_alone() -> Patch:
+    """A leader measures the downtime by its own wall clock, without a majority."""
+
+    def record(self: ClockMonitor) -> None:
+        if self._led_term is not None:
+            self._wall_offset.on_wall_clock_confirmed()
+
+    return mock.patch.object(ClockMonitor, "record_wall_offset", record)
 
 
 def clock_from_zero() -> Patch:
@@ -139,6 +155,8 @@ EXPIRY_MUTANTS = {
     "early-hint-deadlines": early_hint_deadlines,
     "hints-without-clock": hints_without_clock,
     "downtime-for-all-keys": downtime_for_all_keys,
+    "downtime-uncounted": downtime_uncounted,
+    "downtime-by-leader-alone": downtime_by_leader_alone,
     "clock-from-zero": clock_from_zero,
     "outage-forgotten": outage_forgotten,
     "keepalives-unlogged": keepalives_unlogged,

@@ -6,7 +6,8 @@ If that clock is the leader's, it transfers leadership to a voter whose clock is
 time by its clock (`kvstore.node.clocks.log_clock`).
 
 A slow response is too imprecise for the median, but can still prove that a clock is within the drift of the leader's.
-Once that is proved for a majority of all voters, the leader may correct log time too.
+Once that is proved for a majority of all voters, the leader may correct log time too. Only such a majority confirms the
+length of a downtime (`kvstore.node.clocks.wall_offset`).
 
 The request also keeps the followers' other clocks up to date while no entry is written. What it carries depends on the
 feature level that the follower knows:
@@ -33,6 +34,7 @@ from kvstore.node.base.calls import CALL_ERRORS
 from kvstore.node.base.context import NodeContext
 from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.clocks.log_clock import LogClock, SteadyClock
+from kvstore.node.clocks.wall_offset import WallOffset
 from kvstore.node.peer_api import ClockRequest, ClockResponse, ExpiryTime, LogTime
 from kvstore.util.clock import Clock
 from kvstore.util.tasks import Tasks
@@ -63,6 +65,7 @@ class ClockMonitor:
         hybrid: HybridClock,
         log_clock: LogClock,
         expiry_clock: ExpiryClock,
+        wall_offset: WallOffset,
         hints: Sized,
         alarms: Alarms,
     ) -> None:
@@ -72,6 +75,7 @@ class ClockMonitor:
         self._hybrid = hybrid
         self._log_clock = log_clock
         self._expiry_clock = expiry_clock
+        self._wall_offset = wall_offset
         self._hints = hints
         self._alarms = alarms
         self._state = context.state
@@ -117,12 +121,18 @@ class ClockMonitor:
             self._task = None
 
         self._led_term = term
+        self._agreeing = set()
         if term is not None:
             self._log_clock.begin()
             self._expiry_clock.lead(term, self._log_clock.unapplied())
             if self._expiry_clock.is_asking:
                 self._log_clock.holding = True  # an entry would carry a reading that an answer may still move
             self._task = self._tasks.start(self._compare_clocks())
+
+    def record_wall_offset(self) -> None:
+        """If this node leads and a majority agrees with its wall clock, bring the offset in the log up to date."""
+        if self._led_term is not None and self._is_majority(self._agreeing):
+            self._wall_offset.on_wall_clock_confirmed()
 
     def _run_periodic_check(self) -> None:
         self.start()  # schedules the next check
@@ -159,6 +169,7 @@ class ClockMonitor:
         try:
             self.offsets_ms = {engine.name: 0.0}
             self._agreeing = {engine.name}
+            self.record_wall_offset()
             self._release_writes_if_clock_confirmed()  # a single voter is a majority by itself
 
             await self._measure_offsets()
@@ -169,6 +180,7 @@ class ClockMonitor:
                 # Writes go on even if too few voters have responded, because a later comparison may fail too.
                 self._task = None
                 self._expiry_clock.stop_asking()
+                self.record_wall_offset()
                 self._log_clock.release_writes()
 
     async def _measure_offsets(self) -> None:
@@ -312,6 +324,7 @@ class ClockMonitor:
             self.offsets_ms[name] = offset_ms
         if abs(offset_ms) + uncertainty_ms <= drift_ms:
             self._agreeing.add(name)
+        self.record_wall_offset()
         self._release_writes_if_clock_confirmed()
 
     # -- on a follower

@@ -6,7 +6,7 @@ L3. A lease ends when a client revokes it or the current leader expires it. All 
     revision. Only the leader knows when a short lease was last renewed. A long lease also has a checkpoint: a
     replicated deadline (`expiry_deadlines`), which is set when the lease is granted and moved by each renewal.
 L4. A put with a time to live creates a lease, called the key's *own* lease. Such a lease ends as soon as no key is
-    attached to it. An explicitly granted lease can exist without keys.
+    attached to it, and has a checkpoint until its first renewal (D8). A granted lease can exist without keys.
 L5. The number of leases is limited. So is the number of keys per lease, so that one entry can delete them all.
 L6. From feature level 9 on, a lease that is granted to an authenticated user records that user as its *owner*.
 """

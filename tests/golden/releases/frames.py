@@ -170,6 +170,8 @@ if features.LEVEL >= 12:
     OPERATIONS += (log.atomic_batch([], [steps.MarkDeleted((), b"a", b"b"), steps.MarkDeleted((), b"c", None)]),)
 if features.LEVEL >= 13:
     OPERATIONS += (log.Ticket(1 << 59, 7, 2, (1, 3)),)
+if features.LEVEL >= 15:
+    OPERATIONS += (log.ConfirmOffset(1_700_000_000_000), log.ConfirmOffset(-1))
 
 HINTS = [
     log.HintedPut(b"k", b"v", STAMP.ms, 0, None),

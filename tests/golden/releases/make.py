@@ -35,7 +35,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from urllib.parse import quote
 
-from tests.golden.releases import level_9, level_10, level_11, level_12, level_13, level_14
+from tests.golden.releases import level_9, level_10, level_11, level_12, level_13, level_14, level_15
 from tests.golden.releases.clients import LONG_S, PASSWORD, TIMEOUT_S, HttpClient, redis, redis_connection, wait_until
 
 KEYS = "keys-of-tests"
@@ -48,6 +48,7 @@ LATER_LEVELS = {
     "marked": ("level_12", level_12),
     "stamped": ("level_13", level_13),
     "heartbeats": ("level_14", level_14),
+    "dated": ("level_15", level_15),
 }
 """For each data set of a level above 9: its field in NAME.json, and the module that writes and observes it."""
 

@@ -50,7 +50,7 @@ WITHOUT_A_ROW = {
     # They change no string.
     *(commands.OpenSession, commands.OpenSessionOf, commands.CloseSession, commands.ChangeAuth, commands.GrantTo),
     *(commands.Checkpoint, commands.Consume, steps.Consume, steps.Pin, steps.Touch, steps.Release, steps.Return),
-    commands.Ticket,
+    *(commands.Ticket, commands.ConfirmOffset),
     *(commands.Compact, steps.MarkDeleted),  # in ON_ALL_KEYS
     commands.LargeTxn,  # a Txn with higher limits
     steps.Put,  # what Replace was below feature level 9

@@ -8,7 +8,7 @@ import pytest
 from kvjepsen.simulator.redis.environment import deterministic
 from kvstore import limits
 from kvstore.client import Put
-from kvstore.errors import BadRequest, IdempotencyConflict, Unavailable, UpgradeIncomplete
+from kvstore.errors import BadRequest, IdempotencyConflict, NotAVoter, Unavailable, UpgradeIncomplete
 from kvstore.model import commands
 from kvstore.model.features import HINT_TTL, LEVEL
 from kvstore.node.hinted.local_writes import LocalWrites
@@ -287,6 +287,34 @@ def test_member_that_missed_the_rise_of_the_level_refuses_until_it_catches_up():
         cluster.network.heal_all()
         cluster.run_for(1.0)
         assert put_directly(cluster, behind).outcome == "pending"
+
+
+def test_idle_follower_remembers_the_rise_of_the_level_through_a_crash():
+    with closing(three_nodes(feature_level_max=HINT_TTL - 1)) as cluster:
+        cluster.feature_levels_max = {}
+        for name in NODES:
+            cluster.kill(name)
+        cluster.start_all()
+        cluster.run_for(3.0)
+        follower = others(cluster.leader())[0]
+
+        for name in NODES:
+            cluster.kill(name)
+        cluster.start(follower)
+        cluster.run_for(1.0)
+
+        assert put_directly(cluster, follower).outcome == "pending"
+
+
+def test_node_that_is_no_voter_does_not_blame_the_upgrade():
+    silence_logs()
+    with closing(SimCluster(NODES, spares=("n4",), seed=1)) as cluster:
+        cluster.start_all()
+        cluster.start("n4")
+        run_until(cluster, lambda: cluster.node("n4") is not None)
+
+        with pytest.raises(NotAVoter):
+            put_directly(cluster, "n4")
 
 
 def test_node_that_replays_its_log_does_not_blame_the_upgrade():

@@ -192,8 +192,8 @@ def stale_reads_after_all_write(cluster: SimCluster, rounds: int = 20) -> list[t
     """
     mismatches = []
     leader, near, far = leader_and_followers(cluster)
-    for name in (near, far):
-        cluster.processes[name].clock.jump_ms += 400
+    cluster.processes[near].clock.jump_ms += 400
+    cluster.processes[far].clock.jump_ms += 700  # its write is the later one, and so the likelier to be overtaken
 
     for number in range(rounds):
         key = b"k%d" % number

@@ -206,7 +206,9 @@ def remaining_ms_after_start(machine, key, wall_ms):
     start_ms = machine.deadlines.clock_ms
     for passed_ms in (0, limits.DOWNTIME_CREDIT_DELAY_MS):
         reading = ClockReading(start_ms + passed_ms, resumed=True)
-        entry = commands.encode([commands.expire_keys(0)], Stamp(wall_ms + passed_ms, 0, "n1", 0), reading)
+        entry = commands.encode(
+            [commands.ConfirmOffset(wall_ms - start_ms)], Stamp(wall_ms + passed_ms, 0, "n1", 0), reading
+        )
         machine.apply(machine.applied_index + 1, term, commands.decode(entry))
     return machine.remaining_ms(key, None, stream=False) + limits.DOWNTIME_CREDIT_DELAY_MS
 
@@ -224,7 +226,9 @@ def test_pending_time_to_live_does_not_hide_the_downtime_from_older_keys(disk):
     hour_ms = 3_600_000
     written_ms = STAMP.ms + 10 * hour_ms
     older = commands.atomic_batch((), [steps.Put((b"older",), b"v", 12 * hour_ms)])
-    member = Member(disk, "n1").append(commands.encode([older], STAMP, ClockReading(0)), term=1)
+    member = Member(disk, "n1").append(
+        commands.encode([commands.ConfirmOffset(STAMP.ms), older], STAMP, ClockReading(0)), term=1
+    )
     member.accept(expiring_hint("y", written_ms)).close()
 
     machine = recover_state(disk, ["n1"], wall_ms=written_ms).machine

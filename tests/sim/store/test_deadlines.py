@@ -92,12 +92,13 @@ def test_follower_with_a_fast_clock_does_not_drift_ahead_during_a_long_term():
     cluster.close()
 
 
-def test_downtime_is_later_deducted_from_old_ttls_but_not_from_new_ones(cluster):
+def test_downtime_is_deducted_from_old_ttls_but_not_from_new_ones(cluster):
     old_due = set_keys(cluster, HOUR_MS, b"old")
     lease = call(cluster, lambda node: new_lease(node, HOUR_MS, timeout_s=2.0))
 
     restart_all(cluster, down_s=600.0)
-    assert remaining_s(cluster, b"old") > 3_590
+    assert remaining_s(cluster, b"old") < 3_003
+    assert lease_remaining_s(cluster, lease) > 3_590
 
     new_due = set_keys(cluster, 60_000, b"new")
     replace_leader(cluster)
@@ -108,13 +109,15 @@ def test_downtime_is_later_deducted_from_old_ttls_but_not_from_new_ones(cluster)
     assert remaining_s(cluster, b"new") == pytest.approx(new_due - cluster.time.now, abs=0.1)
 
 
-def test_wall_clocks_that_are_wrong_at_a_restart_can_be_corrected(cluster):
-    due = set_keys(cluster, HOUR_MS, b"k")
+def test_wall_clocks_that_are_ahead_at_a_restart_can_be_corrected_for_the_keys_that_are_left(cluster):
+    set_keys(cluster, HOUR_MS, b"early")
+    due = set_keys(cluster, 7 * HOUR_MS, b"k")
 
     restart_all(cluster, wall_ms=6 * HOUR_MS)
+    assert value(cluster, cluster.leader(), b"early") is None
     for name in NODES:
         cluster.jump_clock(name, -6 * HOUR_MS)
-    cluster.run_for(EXPIRY_CLOCK_LOG_S + 1)
+    cluster.run_for(EXPIRY_CLOCK_LOG_S + 5)
 
     assert not running(cluster, cluster.leader()).machine.deadlines.downtime_pending
     assert 0 <= remaining_s(cluster, b"k") - (due - cluster.time.now) < 3

@@ -113,7 +113,7 @@ def test_outage_that_no_voter_can_measure_counts_as_downtime(cluster, due):
     elect(cluster, follower, voter)
     cluster.run_for(1.0)
 
-    assert remaining_s(cluster, b"k") > due - cluster.time.now + OUTAGE_S
+    assert 0 < remaining_s(cluster, b"k") - (due - cluster.time.now) < 3
     assert running(cluster, follower).machine.deadlines.downtime_pending
 
 

@@ -173,6 +173,17 @@ _EXPIRY = {
     "early-hint-deadlines": Case("expired early", plan(expiry=True)),
     "hints-without-clock": Case("expired early", plan(expiry=True)),
     "downtime-for-all-keys": Case("expired early", plan(fault(1.8, 4.0, "blackout", *THREE), expiry=True)),
+    "downtime-uncounted": Case("expired late", plan(fault(4.0, 14.0, "blackout", *THREE), expiry=True)),
+    "downtime-by-leader-alone": Case(
+        "expired early",
+        plan(
+            fault(2.5, 3.0, "blackout", *THREE),
+            fault(2.7, 9.0, "clock-jump", "n1", amount=60_000),
+            fault(3.05, 9.0, "isolate", "n3"),
+            lead(4.0, "n1"),
+            expiry=True,
+        ),
+    ),
     "clock-from-zero": Case("expired (early|late)", plan(*_NEW_LEADERS, expiry=True)),
     "outage-forgotten": Case("expired late", plan(fault(5.0, 10.0, "outage", *THREE), expiry=True)),
     "keepalives-unlogged": Case("expired early", plan(*_NEW_LEADERS, expiry=True)),

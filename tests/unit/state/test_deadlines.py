@@ -9,7 +9,7 @@ import pytest
 from kvstore.limits import DOWNTIME_CREDIT_DELAY_MS
 from kvstore.model import commands, steps, stream_actions
 from kvstore.model.commands import KEEP_LEASE, KIND_OPS, ClockReading, Command, Origin, UnknownCommand
-from kvstore.model.features import DEADLINES
+from kvstore.model.features import CONFIRMED_DOWNTIME, DEADLINES
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED
 from kvstore.model.streams import pack_fields
@@ -95,7 +95,9 @@ def test_operation_that_clears_a_ttl_removes_its_deadline(kind, op):
     machine = new_machine()
     apply(machine, batch_op(CREATE_STEPS[kind], expire_step(b"k", ttl_ms=300)), clock_ms=0)
     apply(machine, op, clock_ms=1)
-    assert not len(restore_copy(machine).deadlines)
+
+    copy = restore_copy(machine)
+    assert len(copy.deadlines) == len(copy.leases)  # a put's own lease has a checkpoint
 
 
 def test_put_keeps_the_deadline_only_if_it_keeps_the_lease():
@@ -210,8 +212,73 @@ def apply_with_resumed_clock(machine, *ops, at, clock_ms):
     machine.apply(machine.applied_index + 1, machine.applied_term + 1, command)
 
 
-def test_downtime_is_deducted_after_ten_minutes_and_only_from_older_ttls():
+def confirm(wall_ms, clock_ms=0):
+    return commands.ConfirmOffset(wall_ms - clock_ms)
+
+
+def test_confirmed_downtime_counts_at_once_for_older_keys_and_ten_minutes_later_for_leases():
     machine = new_machine()
+    apply(machine, confirm(0), batch_op(put_step(b"old", 10 * HOUR_MS)), commands.grant(10 * HOUR_MS), clock_ms=0)
+    apply_with_resumed_clock(machine, batch_op(put_step(b"new", HOUR_MS)), at=9 * HOUR_MS, clock_ms=0)
+    assert restore_copy(machine).remaining_ms(b"old") == 10 * HOUR_MS
+
+    apply(machine, confirm(2 * HOUR_MS), clock_ms=0)
+    machine = restore_copy(machine)
+    old_ms = 8 * HOUR_MS + 2_100
+    assert (machine.remaining_ms(b"old"), machine.remaining_ms(b"new")) == (old_ms, HOUR_MS)
+
+    apply(machine, clock_ms=DOWNTIME_CREDIT_DELAY_MS - 1)
+    assert machine.lease_remaining_ms(1) == 10 * HOUR_MS - DOWNTIME_CREDIT_DELAY_MS + 1
+    apply(machine, clock_ms=DOWNTIME_CREDIT_DELAY_MS)
+    assert machine.lease_remaining_ms(1) == machine.remaining_ms(b"old") == old_ms - DOWNTIME_CREDIT_DELAY_MS
+
+
+def test_downtime_stays_pending_until_it_is_confirmed():
+    machine = new_machine()
+    apply(machine, confirm(0), batch_op(put_step(b"k", 10 * HOUR_MS)), clock_ms=0)
+    apply_with_resumed_clock(machine, at=99 * HOUR_MS, clock_ms=0)
+    assert expire_due(machine, HOUR_MS) == 0
+
+    apply(machine, confirm(3 * HOUR_MS, HOUR_MS), clock_ms=HOUR_MS)
+    assert machine.remaining_ms(b"k") // HOUR_MS == 7
+
+
+def test_confirmed_downtimes_add_up_except_after_an_epoch_without_confirmation():
+    machine = new_machine()
+    apply(machine, confirm(0), batch_op(put_step(b"first", 10 * HOUR_MS)), clock_ms=0)
+    apply_with_resumed_clock(machine, confirm(HOUR_MS), batch_op(put_step(b"second", 10 * HOUR_MS)), at=0, clock_ms=0)
+    apply_with_resumed_clock(machine, batch_op(put_step(b"third", 10 * HOUR_MS)), at=0, clock_ms=0)
+    apply_with_resumed_clock(machine, confirm(3 * HOUR_MS), at=0, clock_ms=0)
+
+    machine = restore_copy(machine)
+    assert [machine.remaining_ms(key) // HOUR_MS for key in (b"first", b"second", b"third")] == [7, 8, 10]
+
+
+@pytest.mark.parametrize(("has_older_key", "hours"), [(True, 8), (False, 10)])
+def test_log_time_from_before_the_upgrade_is_trusted_only_for_the_sake_of_older_keys(has_older_key, hours):
+    machine = new_machine(CONFIRMED_DOWNTIME - 1)
+    apply(machine, *[batch_op(put_step(b"older", HOUR_MS))] * has_older_key, clock_ms=0)
+    apply(machine, commands.set_setting("feature_level", CONFIRMED_DOWNTIME), clock_ms=0)
+    apply(machine, batch_op(put_step(b"k", 10 * HOUR_MS)), clock_ms=0)
+
+    apply_with_resumed_clock(machine, confirm(2 * HOUR_MS), at=0, clock_ms=0)
+    assert machine.remaining_ms(b"k") // HOUR_MS == hours
+
+
+def test_keys_and_unrenewed_leases_share_the_bound_of_an_expiry():
+    machine = new_machine()
+    own = [commands.put(b"own/%d" % number, b"v", ttl_ms=5_000) for number in range(3)]
+    apply(machine, confirm(0), batch_op(put_step(b"k", 5_000)), *own, clock_ms=0)
+    apply_with_resumed_clock(machine, confirm(3_100), at=0, clock_ms=0)
+
+    assert expire_due(machine, 4_000) == 0
+    assert [expire_due(restore_copy(machine), 4_001), len(machine)] == [4, 4]
+    assert [expire_due(machine, 4_001, count=2) for _ in range(3)] == [2, 2, 0]
+    assert (len(machine.leases), len(machine.deadlines), machine.data_bytes) == (0, 0, 0)
+
+
+def test_below_level_15_downtime_is_deducted_after_ten_minutes_and_only_from_older_ttls():
+    machine = new_machine(CONFIRMED_DOWNTIME - 1)
     delay = DOWNTIME_CREDIT_DELAY_MS
     apply(machine, batch_op(put_step(b"old", 10 * HOUR_MS)), commands.grant(10 * HOUR_MS), at=1_000, clock_ms=1_000)
     apply_with_resumed_clock(machine, batch_op(put_step(b"new", HOUR_MS)), at=2 * HOUR_MS, clock_ms=1_000)
@@ -227,8 +294,8 @@ def test_downtime_is_deducted_after_ten_minutes_and_only_from_older_ttls():
     assert machine.remaining_ms(b"new") == HOUR_MS - delay
 
 
-def test_downtimes_in_quick_succession_add_up():
-    machine = new_machine()
+def test_below_level_15_downtimes_in_quick_succession_add_up():
+    machine = new_machine(CONFIRMED_DOWNTIME - 1)
     apply(machine, batch_op(put_step(b"first", 10 * HOUR_MS)), at=0, clock_ms=0)
     apply_with_resumed_clock(machine, batch_op(put_step(b"second", 10 * HOUR_MS)), at=HOUR_MS, clock_ms=0)
     apply_with_resumed_clock(machine, at=3 * HOUR_MS, clock_ms=0)

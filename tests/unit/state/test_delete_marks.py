@@ -1,8 +1,8 @@
 """A client's delete supersedes older hints, whether or not it finds a key, for as long as its mark is kept."""
 
 import cProfile
+import random
 from functools import partial
-from itertools import chain
 from unittest import mock
 
 import pytest
@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from kvstore.model import commands
 from kvstore.model.commands import MUST_EXIST, delete, delete_range, put
-from kvstore.model.features import DELETE_MARKS, FEATURE_LEVEL
+from kvstore.model.features import DELETE_MARKS, FEATURE_LEVEL, LEVEL, MANY_RANGE_MARKS
 from kvstore.model.primitives import Stamp
 from kvstore.state.base.digest import LOWEST_STAMP
 from kvstore.state.ordering import delete_marks
@@ -139,14 +139,47 @@ KEYS = [b"", b"a", b"a\0", b"b", b"c", b"d"]
 def test_newest_of_the_kept_ranges_counts(ranges):
     marks = delete_marks.DeleteMarks()
     for now_ms, target in enumerate(ranges, 1):
-        with mock.patch.object(delete_marks, "_RANGE_MARKS_MAX", 3):
+        with mock.patch.object(delete_marks, "_RANGE_MARKS_MIN", 1):
             marks.add(target, (now_ms, 0, "", 0))
+            marks.trim_ranges(3)
 
         kept = dict(marks.rows())
+        assert len(kept) == min(len(set(ranges[:now_ms])), 3)
         for key in KEYS:
             covering = [stamp for (start, end), stamp in kept.items() if start <= key and (end is None or key < end)]
             assert marks.stamp_of(key) == max(covering, default=LOWEST_STAMP)
-        assert set(marks._newest_range._starts) <= {b"", *chain(*kept)}, "a dropped range still takes memory"
+
+
+def prefix_deletes(count, stem=b"tmp/"):
+    return [delete_range(b"%b%05d/" % (stem, number), b"%b%05d0" % (stem, number)) for number in range(count)]
+
+
+@pytest.mark.parametrize(
+    ("level", "tombstones_max", "kept"), [(MANY_RANGE_MARKS - 1, 1_500, 1_000), (LEVEL, 1_500, 1_500)]
+)
+def test_ranges_have_the_bound_of_keys(level, tombstones_max, kept):
+    machine = with_settings(new_machine(level), tombstones_max=tombstones_max)
+    apply(machine, delete_range(b"j", b"l"), *prefix_deletes(kept - 1), at=100)
+    assert supersedes(machine, ms=99)
+
+    apply(machine, delete_range(b"y", b"z"), at=200)
+    assert not supersedes(machine, ms=99)
+
+
+def test_long_ranges_are_bounded_in_bytes(monkeypatch):
+    monkeypatch.setattr(delete_marks, "_MARKED_KEYS_BYTES_MIN", 0)
+    monkeypatch.setattr(delete_marks, "_RANGE_MARKS_MIN", 1)
+    machine = with_settings(new_machine(), tombstones_max=100)
+    apply(machine, *prefix_deletes(100, b"x" * 1_274), at=100)
+    assert len(machine._contents.delete_marks) == 100 * 256 // 2_560
+
+
+def test_dropped_ranges_release_their_memory():
+    machine = with_settings(new_machine(), tombstones_max=1_000)
+    deletes = prefix_deletes(5_000)
+    random.Random(1).shuffle(deletes)
+    apply(machine, *deletes, at=100)
+    assert len(machine._contents.delete_marks._newest_range._starts) < 3 * 1_000
 
 
 def test_range_delete_and_the_next_hint_cost_the_same_among_many_ranges():

@@ -461,8 +461,7 @@ def test_revision_at_maps_time_to_revision() -> None:
     assert [machine.revision_at(ms) for ms in times] == [0, 0, 1, 1, 2, 3, 4, 4]
 
     apply(machine, put(b"a", b"3"), at=10_000)
-    # The deletion's time is forgotten, so the earlier revision is returned until the next change.
-    assert [machine.revision_at(ms) for ms in (1_999, 2_500, 3_000)] == [1, 1, 3]
+    assert [machine.revision_at(ms) for ms in (1_999, 2_500, 3_000)] == [1, 2, 3]
 
     apply(machine, compact(2), at=11_000)
     assert machine.revision_at(3_000) == 3

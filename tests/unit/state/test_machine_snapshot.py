@@ -57,7 +57,7 @@ def test_restored_machine_equals_the_original(count: int, deleted: int) -> None:
 
 def test_snapshot_header_counts_the_contents() -> None:
     header = header_of(list(filled_machine(3, deleted=2).snapshot()))
-    assert header["format"] == 8
+    assert header["format"] == 9
     assert (header["records"], header["tombstones"], header["revision"]) == (3, 2, 7)
     assert [header[name] for name in ("sessions", "idempotency_keys", "origins", "runs")] == [0, 0, 0, 0]
     assert header["sessions_next"] == 1

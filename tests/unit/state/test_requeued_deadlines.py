@@ -122,13 +122,15 @@ def test_downtime_while_the_element_is_held_counts():
     machine = with_queue(PUSH, expire(10 * HOUR_MS))
     handout = pop(machine)
 
-    resumed = Command(KIND_OPS, [], Stamp(2 * HOUR_MS, 0, "n1", 0), clock=ClockReading(0, resumed=True))
+    apply(machine, commands.ConfirmOffset(0), clock_ms=0)
+    confirmation = commands.ConfirmOffset(2 * HOUR_MS)
+    resumed = Command(KIND_OPS, [confirmation], Stamp(2 * HOUR_MS, 0, "n1", 0), clock=ClockReading(0, resumed=True))
     machine.apply(machine.applied_index + 1, machine.applied_term + 1, resumed)
     machine = restored(machine)
     requeue(machine, handout, clock_ms=0)
     apply(machine, at=2 * HOUR_MS + DOWNTIME_CREDIT_DELAY_MS, clock_ms=DOWNTIME_CREDIT_DELAY_MS)
 
-    assert restored(machine).remaining_ms(b"q") < 8 * HOUR_MS
+    assert 7 * HOUR_MS < restored(machine).remaining_ms(b"q") < 8 * HOUR_MS
 
 
 def test_a_time_to_live_from_before_deadlines_returns_too():

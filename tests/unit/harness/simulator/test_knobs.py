@@ -66,7 +66,7 @@ REASONS = {
     """,
     "Beyond it, the store gives up a promise that the runs check": """
         ALARMS_MAX TOKENS_MAX _STEPS_BACK_KEPT _KEYS_EVICTED_AT_ONCE_MAX _TOMBSTONE_KEY_BYTES _TOMBSTONE_KEYS_BYTES_MIN
-        origins_max _MARKED_KEYS_BYTES_MIN _RANGE_MARKS_MAX
+        origins_max _MARKED_KEYS_BYTES_MIN _RANGE_MARKS_MIN
     """,
 }
 
