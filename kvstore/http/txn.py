@@ -1,6 +1,7 @@
 """Handlers of transactions, range deletes and the history."""
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, Any, Final, Literal, assert_never
 
@@ -40,7 +41,7 @@ from kvstore.http.request import (
 )
 from kvstore.http.streams import event_id_of, fields_of
 from kvstore.model import commands, stream_actions, transactions, txn_steps
-from kvstore.model.commands import KEEP_LEASE
+from kvstore.model.commands import KEEP_LEASE, IdempotencyToken
 from kvstore.model.footprints import first_key
 from kvstore.model.primitives import Level, Stamp, prefix_end
 from kvstore.model.results import Record
@@ -131,12 +132,7 @@ async def transact(services: Services, request: Request, raw_key: str, query: st
     )
 
     comparisons, then, otherwise = _lists(body)
-    try:
-        transactions.check(comparisons, then, otherwise)
-    except transactions.BadTransaction as error:
-        raise BadRequest(str(error)) from error
-
-    op = transactions.transaction(comparisons, then, otherwise, idempotency_token)
+    op = _transaction(comparisons, then, otherwise, idempotency_token)
     answer = await awaited_writes.transact(services.store, op, level=level, timeout_s=timeout_s - took_s)
 
     executed_steps = then if answer.succeeded else otherwise
@@ -220,6 +216,30 @@ async def compact(services: Services, request: Request, raw_key: str, query: str
     op = commands.Compact(body.revision, await supported_token_of(services, request, timeout_s))
     await services.store.write(op, timeout_s=timeout_s - took_s)
     return structured_answer(services, request, 200, body)
+
+
+def _transaction(
+    comparisons: tuple[Comparison, ...],
+    then: tuple[Step, ...],
+    otherwise: tuple[Step, ...],
+    idempotency_token: IdempotencyToken | None,
+) -> commands.Txn | commands.LargeTxn:
+    """The operation: a large one only if need be, since that may need a higher feature level. Raises BadRequest."""
+    with suppress(transactions.BadTransaction):
+        transactions.check(comparisons, then, otherwise)
+        return transactions.transaction(comparisons, then, otherwise, idempotency_token)
+
+    try:
+        transactions.check(comparisons, then, otherwise, large=True)
+    except transactions.BadTransaction as error:
+        raise BadRequest(str(error)) from error
+
+    # A large transaction also takes longer values, but those are only for etcd's clients.
+    op = transactions.large_transaction(comparisons, then, otherwise, idempotency_token)
+    puts = (step for step in transactions.innermost_steps(op) if isinstance(step, txn_steps.Put))
+    if any(len(put.value) > limits.VALUE_BYTES_MAX for put in puts):
+        raise BadRequest(f"a value may have at most {limits.VALUE_BYTES_MAX} bytes")
+    return op
 
 
 def _changed_keys(steps: tuple[Step, ...]) -> list[bytes]:

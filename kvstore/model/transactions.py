@@ -116,9 +116,14 @@ def transaction(
     return Txn(tuple(comparisons), tuple(then), tuple(otherwise), idempotency_token)
 
 
-def large_transaction(comparisons: Sequence[Comparison], then: Sequence[Step], otherwise: Sequence[Step]) -> LargeTxn:
+def large_transaction(
+    comparisons: Sequence[Comparison],
+    then: Sequence[Step],
+    otherwise: Sequence[Step],
+    idempotency_token: IdempotencyToken | None = None,
+) -> LargeTxn:
     """Build an OP_LARGE_TXN operation, which has higher bounds (T5)."""
-    return LargeTxn(tuple(comparisons), tuple(then), tuple(otherwise))
+    return LargeTxn(tuple(comparisons), tuple(then), tuple(otherwise), idempotency_token)
 
 
 def pack_results(chosen: list[Any]) -> bytes:

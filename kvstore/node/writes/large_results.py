@@ -49,7 +49,7 @@ class LargeResults:
 
         for place, result in enumerate(results):
             op = commands.plain(ops[place])
-            if not isinstance(op, commands.AtomicBatch | commands.Consume) or op.token is None:
+            if not isinstance(op, commands.AtomicBatch | commands.Consume | commands.LargeTxn) or op.token is None:
                 continue  # other named writes are refused if their result is too large
             if result == EXPIRED_RESULT:
                 results[place] = self.first_result(op) or result

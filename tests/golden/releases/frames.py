@@ -172,6 +172,7 @@ if features.LEVEL >= 13:
     OPERATIONS += (log.Ticket(1 << 59, 7, 2, (1, 3)),)
 if features.LEVEL >= 15:
     OPERATIONS += (log.ConfirmOffset(1_700_000_000_000), log.ConfirmOffset(-1))
+    OPERATIONS += log.ops_from_wire([(log.OP_LARGE_TXN, *TXN[1:], (41, 15, 6))])
 
 HINTS = [
     log.HintedPut(b"k", b"v", STAMP.ms, 0, None),

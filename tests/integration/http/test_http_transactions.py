@@ -66,7 +66,7 @@ async def test_msgpack_transaction_matches_json(node: HttpFixture) -> None:
         b'{"compare": [{"key": "a", "target": "exists", "relation": "<"}]}',
         b'{"compare": [{"key": "a", "target": "age", "to": 1}]}',
         b'{"compare": [{"key": "a", "to": -1}]}',
-        b'{"then": [' + b",".join(b'{"op": "get", "key": "%d"}' % number for number in range(129)) + b"]}",
+        b'{"then": [' + b",".join(b'{"op": "get", "key": "%d"}' % number for number in range(1_025)) + b"]}",
     ],
 )
 async def test_invalid_transaction_is_refused_entirely(node: HttpFixture, body: bytes) -> None:

@@ -8,10 +8,12 @@ import pytest
 
 from kvcli.exit_codes import Exit
 from kvstore import limits
-from kvstore.client import KeyPart
+from kvstore.client import KeyPart, txn
+from kvstore.errors import BadRequest
+from kvstore.model.features import NAMED_LARGE_TRANSACTIONS
 from tests.support.table_store import TableStore
 
-STEPS_MAX = limits.TXN_OPS_MAX
+STEPS_MAX = limits.LARGE_TXN_OPS_MAX
 MIRROR = "kv import app.env --prefix app/ --delete-extra"
 
 
@@ -38,7 +40,7 @@ def imported(store, text, is_piped, options=""):
 
 
 @pytest.mark.parametrize("is_piped", [False, True], ids=["file", "pipe"])
-@pytest.mark.parametrize("count", [2, limits.TXN_OPS_MAX, STEPS_MAX])
+@pytest.mark.parametrize("count", [2, limits.TXN_OPS_MAX + 1, STEPS_MAX])
 def test_strings_are_written_at_one_revision(store, count, is_piped):
     done = imported(store, variables(count), is_piped)
 
@@ -55,7 +57,7 @@ def test_last_of_two_assignments_counts(store):
 @pytest.mark.parametrize(
     ("text", "keys", "reason"),
     [
-        pytest.param(variables(limits.LARGE_TXN_OPS_MAX + 1), 1_025, "at most 1,024 keys", id="many"),
+        pytest.param(variables(STEPS_MAX + 1), 1_025, "at most 1,024 keys", id="many"),
         pytest.param(variables(3, "\x01" * 300_000), 3, "4 MiB", id="large as JSON"),
         pytest.param('{"key": "a", "value": "1"}\n{"key": "b", "value": "1", "ttl": 60}', 2, "expire", id="expiring"),
     ],
@@ -133,7 +135,7 @@ def test_skipped_records_count_as_present(store):
     [
         pytest.param("# nothing", False, "no keys", id="empty"),
         pytest.param("A=1", True, "holds 1 collection", id="other types"),
-        pytest.param(variables(limits.LARGE_TXN_OPS_MAX), False, "at most 1,024", id="too many with the deletes"),
+        pytest.param(variables(STEPS_MAX), False, "at most 1,024", id="too many with the deletes"),
         pytest.param('{"key": "a", "value": "1", "ttl": 60}', False, "do not expire", id="expiring"),
         pytest.param('{"key": "a", "value": "1", "db": 1}', False, "--database", id="another database"),
     ],
@@ -151,11 +153,32 @@ def test_delete_extra_is_refused_if_it_cannot_be_one_transaction(store, text, ha
     assert reason in done.messages
 
 
-def test_transaction_that_the_cluster_refuses_is_split_unless_it_deletes(store):
-    Path("app.env").write_text(variables(129))
+def test_before_the_upgrade_is_complete_a_large_file_is_split_unless_it_deletes():
+    text = variables(limits.TXN_OPS_MAX + 1)
+    with TableStore(feature_level=NAMED_LARGE_TRANSACTIONS - 1) as store:
+        refused = store.run(f"kv import - --prefix app/ --delete-extra <<< {text}")
+        assert (refused.exit_code, store.keys()) == (Exit.INVALID, [])
 
-    assert (store.run(MIRROR).exit_code, store.keys()) == (Exit.INVALID, [])
+        done = store.run(f"kv import - <<< {text}")
+        assert (done.exit_code, len(store.keys())) == (Exit.OK, limits.TXN_OPS_MAX + 1)
+        assert "not at one revision: the cluster refused" in done.messages
 
-    done = store.run("kv import app.env")
-    assert (done.exit_code, len(store.keys())) == (Exit.OK, 129)
-    assert "not at one revision: the cluster refused" in done.messages
+        assert "all at revision" in store.run(f"kv import - <<< {variables(limits.TXN_OPS_MAX)}").messages
+
+
+@pytest.mark.parametrize("read_bytes", [1, 100_000], ids=["kept result", "result that is too large to keep"])
+def test_large_transaction_is_applied_once_under_its_name(store, read_bytes):
+    store.run(call.put("read", bytes(read_bytes)))
+    steps = [txn.Get("read"), *(txn.Put(f"k{number}", "first") for number in range(STEPS_MAX - 1))]
+    first = store.run(call.txn(then=steps, idempotency_key="name"))
+    store.run(call.put("k0", "later"))
+
+    assert store.run(call.txn(then=steps, idempotency_key="name")) == first
+    assert (first.revision, store.values()["k0"]) == (2, b"later")
+
+
+@pytest.mark.parametrize("others", [0, limits.TXN_OPS_MAX])
+def test_large_transaction_takes_no_larger_values(store, others):
+    gets = [txn.Get(f"k{number}") for number in range(others)]
+    assert store.run(call.txn(then=[*gets, txn.Put("a", "x" * limits.VALUE_BYTES_MAX)])).succeeded
+    assert isinstance(store.run(call.txn(then=[*gets, txn.Put("a", "x" * (limits.VALUE_BYTES_MAX + 1))])), BadRequest)

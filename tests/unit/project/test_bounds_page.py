@@ -24,7 +24,7 @@ HTTP_LIMITS = {
     "other bodies": f"{limits.ADMIN_BODY_BYTES_MAX >> 10} KiB",
     "response to a batch": mib(limits.BATCH_VALUES_BYTES_MAX),
     "page of a range": f"{mib(limits.RANGE_PAGE_BYTES_MAX)} or {limits.RANGE_LIMIT_MAX:,} keys",
-    "transaction": f"{limits.TXN_OPS_MAX} operations",
+    "transaction": f"{limits.LARGE_TXN_OPS_MAX:,} operations",
     "batch": f"{limits.BATCH_OPS_MAX:,} operations",
     "sending a body": f"{limits.HTTP_BODY_READ_S_MAX:g} s",
     "silence": f"{limits.HTTP_IDLE_S_MAX:g} s",
