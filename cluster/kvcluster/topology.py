@@ -17,7 +17,6 @@ import json
 import os
 import random
 import secrets
-import shlex
 import socket
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -32,6 +31,7 @@ from kvcluster.reservations import is_reserved, reserve_ports
 from kvstore import limits
 from kvstore.errors import LocalError
 from kvstore.util.atomic_file import write_atomically
+from kvstore.util.shell import shell_line
 
 FILE_NAME: Final = folders.FILE_NAME
 LOG_FILE: Final = "log"
@@ -207,7 +207,7 @@ class Topology:
                 f"{directory} is a directory of 'kv cluster init', for separate hosts; this command is for a cluster "
                 "on this machine"
             )
-            profile = shlex.quote(str(directory / "admin.toml"))
+            profile = shell_line(directory / "admin.toml")
             raise advise(error, f"'kv cluster apply' starts its nodes. To see them: KV_CONFIG={profile} kv status")
 
         path = directory / FILE_NAME

@@ -2,7 +2,6 @@
 `cluster_hosts` has the commands for separate hosts, and `cluster_members` and `cluster_restore` those for both kinds.
 """
 
-import shlex
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -30,6 +29,7 @@ from kvcluster import folders
 from kvcluster.advice import advise, cluster_command
 from kvstore import limits
 from kvstore.errors import LocalError
+from kvstore.util.shell import shell_line
 
 if TYPE_CHECKING:
     from kvcluster.supervisor import Cluster
@@ -82,7 +82,7 @@ class _ClusterGroup(Group):
             if not any(word.startswith("--dir") for word in words):
                 for word in words:
                     if folders.kind_of(Path(word)) == "local":
-                        advise(error, f"to name the cluster in {word}, write --dir {shlex.quote(word)}")
+                        advise(error, f"to name the cluster in {word}, write {shell_line('--dir', word)}")
             raise
 
 
@@ -133,7 +133,9 @@ def up(
 
     # A script that starts a cluster of its own, and purges it later, must not get the data of the quick start.
     if not names and directory is None and folders.has_only_quickstart():
-        output.message(f"starting a second cluster; for that of the quick start, add --dir {folders.local_folder()}")
+        output.message(
+            f"starting a second cluster; for that of the quick start, add {shell_line('--dir', folders.local_folder())}"
+        )
     directory = find_directory(directory, or_quickstart=bool(names))
 
     def start(local_cluster: "Cluster", timeout_s: float) -> None:
@@ -199,7 +201,7 @@ def env(directory: Path | None) -> None:
     # Not `unset`: scripts parse each line as an export.
     variables |= {name: "" for name in leftover_variables() if name not in variables}
     for name, value in variables.items():
-        output.write_line(f"export {name}={shlex.quote(value)}")
+        output.write_line(f"export {name}={shell_line(value)}")
 
 
 @cluster.command()
@@ -328,7 +330,7 @@ def down(names: tuple[str, ...], directory: Path | None, purge: bool) -> None:
     was_running = lifecycle.purge(local_cluster) if purge else local_cluster.down()
     print_nodes(local_cluster, local_cluster.topology.names, output_mode())
 
-    quoted_dir = shlex.quote(str(directory))
+    quoted_dir = shell_line(directory)
     state = "stopped" if was_running else "was not running"
     if purge:
         output.message(f"{state}; the data in {quoted_dir} is deleted")

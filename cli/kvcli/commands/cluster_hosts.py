@@ -1,6 +1,5 @@
 """The commands of `kv cluster` for a cluster on separate hosts (docs/start/production.md)."""
 
-import shlex
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -20,6 +19,7 @@ from kvcluster import folders
 from kvstore import limits
 from kvstore.errors import CannotConnect, LocalError
 from kvstore.util.plurals import plural
+from kvstore.util.shell import shell_line
 
 if TYPE_CHECKING:
     from kvcluster.production.directory import Directory
@@ -337,7 +337,7 @@ def prepare_restore(
         )
 
     _print_bundles(directory, [*directory.plan.members], _NEXT)
-    move_back = shlex.join(["mv", str(former_plan_file), str(directory.plan_file)])
+    move_back = shell_line("mv", former_plan_file, directory.plan_file)
     output.message(f"to cancel before that: {move_back}, then kv cluster renew")
 
 
@@ -375,7 +375,7 @@ def directories_in_reach() -> list[Path]:
 
 def dir_choices(paths: Sequence[Path]) -> str:
     """The --dir option for each of `paths`, as alternatives."""
-    return " or ".join(f"--dir {shlex.quote(str(path))}" for path in paths)
+    return " or ".join(shell_line("--dir", path) for path in paths)
 
 
 def _only_directory() -> Path:
@@ -390,7 +390,7 @@ def _only_directory() -> Path:
 def _dir_flag(path: Path) -> str:
     """The --dir option for a suggested command; empty if KV_CONFIG alone is enough to select `path`."""
     is_ambiguous = any(not path.samefile(nearby) for nearby in _nearby_directories())
-    return f" --dir {shlex.quote(str(path))}" if is_ambiguous else ""
+    return f" {shell_line('--dir', path)}" if is_ambiguous else ""
 
 
 def _confirm(question: str) -> bool:
@@ -439,7 +439,7 @@ def _print_progress(line: str) -> None:
 
 
 def _print_export(directory: "Directory") -> None:
-    output.continued(f"export KV_CONFIG={shlex.quote(str(directory.profile.absolute()))}")
+    output.continued(f"export KV_CONFIG={shell_line(directory.profile.absolute())}")
 
 
 def _change(directory: "Directory", action: "Callable[[AsyncClient], Awaitable[T]]") -> T:

@@ -3,6 +3,7 @@
 import hashlib
 import json
 import math
+import shlex
 import time
 import zipfile
 from collections.abc import Sequence
@@ -92,7 +93,8 @@ class Bundle:
             document = json.loads(self.text(MANIFEST_FILE))
             if document["format"] > FORMAT:
                 raise InstallError(
-                    f"this bundle is from a newer version of kvstore; run it: python3 {file.name}", exit_code=7
+                    f"this bundle is from a newer version of kvstore; run it: {shlex.join(['python3', file.name])}",
+                    exit_code=7,
                 )
             restore = document.pop("restore", None)
             self.manifest = Manifest(**document, restore=restore and Restore(*restore))
