@@ -69,7 +69,7 @@ class MirrorMapping(Mapping[str, V]):
         value = self.get(name, _ABSENT)
         if value is _ABSENT:
             raise KeyError(name)
-        return value  # type: ignore[no-any-return]
+        return value
 
     def __contains__(self, name: object) -> bool:
         return self._decoding_error(name) is not None or name in self._current()

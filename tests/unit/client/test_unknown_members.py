@@ -83,3 +83,13 @@ def test_changed_item_with_unknown_members_is_refused(stored, changes):
 
 def test_unknown_number_keeps_its_digits():
     assert b'"new":0.10000000000000000001' in updated(b'{"new":0.10000000000000000001}', login_count=1)
+
+
+def test_list_that_post_init_has_made_of_null_can_be_changed():
+    class Post(msgspec.Struct):
+        tags: list[str] | None
+
+        def __post_init__(self):
+            self.tags = self.tags or []
+
+    assert with_unknown_members(b'{"tags":null,"new":1}', Post(None), Post(["a"])) == b'{"tags":["a"],"new":1}'

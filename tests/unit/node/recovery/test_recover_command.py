@@ -222,10 +222,13 @@ def test_directory_of_a_release_without_end_markers_is_recovered():
     assert recover(str(identity.parent)) == 0
 
 
-def test_interrupted_copy_over_an_older_one_is_refused():
+@pytest.mark.parametrize("header", [b"", b"\xff"], ids=["intact", "damaged header"])
+def test_interrupted_copy_over_an_older_one_is_refused(header):
     write_member("n1", [f"{number:04}" * 500 for number in range(100)])
     *_, before_last, last = sorted(Path("n1/journal").glob("*.seg"))
     last.unlink()
+    with before_last.open("r+b") as segment:
+        segment.write(header)
     end_marker().rename(f"n1/journal/last-{int(before_last.stem) - 1}-{64 << 10}")
 
     assert recover("n1") == 7
