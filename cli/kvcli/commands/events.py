@@ -276,23 +276,18 @@ def add_webhook(
 
     If NAME exists, what is not given stays as it was.
     """
-    import msgspec
-
     from kvcli.connection.credentials import read_secret
-    from kvfleet.events.webhooks import Webhook, set_webhook, validate_webhook, webhooks_table
+    from kvfleet.events.webhooks import Webhook, set_webhook, validate_webhook
     from kvstore.client.events import check_retained
 
     secret = read_secret(secret_file, "--secret-file") if secret_file else secret
-    new = validate_webhook(Webhook(stream, url, structured, secret, tries))
-    changed = {"stream", "url", "secret", *given_options("structured", "tries")}  # an empty secret keeps the old one
+    hook = validate_webhook(Webhook(stream, url, structured, secret, tries))
+    kept = {"structured", "tries", "timeout_s"} - given_options("structured", "tries")
     position = _after(after)
 
     async def run(client: "AsyncClient") -> Webhook:
         await check_retained(client, stream, position)
-        existing = await webhooks_table(client).get(name)
-        changes = {field: getattr(new, field) for field in changed}
-        hook = new if existing is None else msgspec.structs.replace(existing.row, **changes)
-        return await set_webhook(client, name, hook, position)
+        return await set_webhook(client, name, hook, position, kept)
 
     stored = run_with_client(run)
     if stored.has_plain_text_secret and secret:

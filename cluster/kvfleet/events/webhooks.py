@@ -23,7 +23,7 @@ import ipaddress
 import random
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
@@ -133,12 +133,14 @@ def validate_webhook(webhook: Webhook) -> Webhook:
     return webhook
 
 
-async def set_webhook(client: AsyncClient, name: str, webhook: Webhook, after: str | datetime | None = None) -> Webhook:
+async def set_webhook(
+    client: AsyncClient, name: str, webhook: Webhook, after: str | datetime | None = None, kept: Iterable[str] = ()
+) -> Webhook:
     """Add or change a webhook, and return it as stored.
 
     Delivery starts after the stream position `after` (an event id or a time). If that is None, a new webhook starts
     with the next event, and an existing webhook keeps its position. If the secret is empty or unchanged, the stored
-    secret is kept.
+    secret is kept, and so are the fields named in `kept`.
     """
     webhooks = webhooks_table(client)
     existing = await webhooks.get(name)
@@ -149,6 +151,8 @@ async def set_webhook(client: AsyncClient, name: str, webhook: Webhook, after: s
         if after is not None:
             await client.move_group(webhook.stream, consumer_group_name(name), after=after)
 
+    if existing is not None:
+        webhook = msgspec.structs.replace(webhook, **{field: getattr(existing.row, field) for field in kept})
     if existing is not None and webhook.secret in ("", existing.row.secret):
         webhook = msgspec.structs.replace(webhook, secret=existing.row.secret)
     elif _is_base64(webhook.secret):
