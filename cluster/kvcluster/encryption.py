@@ -59,5 +59,5 @@ def _open_newest_file(data_dir: Path, vault: Vault) -> None:
             header, _ = decode_header(file.pread(limits.SEGMENT_HEADER_BYTES * 4, 0), path)
         segments.cipher_of(header)
     elif snapshots := snapshot_paths(disk, str(data_dir / "snapshots")):
-        file, _ = open_decrypted(disk, snapshots[-1], vault)
-        file.close()
+        snapshot, _ = open_decrypted(disk, snapshots[-1], vault)
+        snapshot.close()

@@ -13,7 +13,7 @@ from kvcluster import lifecycle, startup
 from kvcluster.advice import advise, cluster_command
 from kvcluster.cluster_ids import require_one_cluster
 from kvcluster.encryption import require_keys
-from kvcluster.roster import Roster
+from kvcluster.roster import Change, Roster
 from kvcluster.supervisor import Cluster, NotReady
 from kvcluster.topology import BadClusterDirectory, Topology, UnknownNode
 from kvstore.client import Client
@@ -35,7 +35,7 @@ def add(cluster: Cluster, connect: Connect, name: str | None, timeout_s: float, 
     is_new = name not in topology.names
     if is_new:
         _refuse_link_proxies(topology)
-    roster = _require_majority(cluster, name)
+    roster = _require_majority(cluster, "add", name, force=force)
     require_keys(cluster, [name] if name else [])
 
     with connect(_endpoints(roster, without=name)) as client:
@@ -75,7 +75,7 @@ def remove(cluster: Cluster, connect: Connect, name: str, *, force: bool = False
         raise advise(MembershipRefused(f"{name} is the only node"), f"to delete the whole cluster: {purge}")
     if name not in topology.names and name not in Roster.of(cluster).external:
         raise UnknownNode(f"no node {name!r} in {topology.directory}; there are {', '.join(topology.names)}")
-    roster = _require_majority(cluster, name)
+    roster = _require_majority(cluster, "remove", name, force=force)
 
     with connect(_endpoints(roster, without=name)) as client:
         try:
@@ -97,9 +97,7 @@ def _advise_on_removal(refusal: MembershipRefused, roster: Roster, name: str) ->
         return
 
     if name in roster.lost:
-        roster.advise_moved_data(refusal, name)
-        command = cluster_command(roster.topology.directory, "remove", name, "--force")
-        advise(refusal, "otherwise, give those writes up", command)
+        roster.advise_on_missing_data(refusal, name, "remove")
     else:
         advise(refusal, "or, to give those writes up, add --force")
 
@@ -109,7 +107,7 @@ def _refuse_link_proxies(topology: Topology) -> None:
         raise BadClusterDirectory(f"{topology.directory} has link proxies (--proxy), so its nodes are fixed")
 
 
-def _require_majority(cluster: Cluster, name: str | None) -> Roster:
+def _require_majority(cluster: Cluster, change: Change, name: str | None, *, force: bool) -> Roster:
     """The roster. Raises NotReady if the change of the member `name` cannot be committed."""
     require_one_cluster(cluster.topology)
     roster = Roster.of(cluster)
@@ -121,7 +119,11 @@ def _require_majority(cluster: Cluster, name: str | None) -> Roster:
     else:
         return roster
     error = NotReady(f"members change only in a running cluster, and {problem}. Nothing was changed")
-    raise roster.advise_repair(error, ignore=_if_lost(roster, name))
+    lost = _if_lost(roster, name)
+    roster.advise_repair(error, ignore=lost)
+    if lost and not force:
+        roster.advise_on_missing_data(error, lost[0], change)
+    raise error
 
 
 def _if_lost(roster: Roster, name: str | None) -> list[str]:

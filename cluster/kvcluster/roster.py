@@ -7,7 +7,7 @@ from collections.abc import Collection
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 from kvcluster import faults, probe
 from kvcluster.advice import advise, cluster_command
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from kvcluster.supervisor import Cluster, Condition
 
 E = TypeVar("E", bound=BaseException)
+Change = Literal["add", "remove"]
 
 _NO_MEMBERS: Final[dict[str, Any]] = {"members": []}
 
@@ -220,11 +221,14 @@ class Roster:
         """Add the advice that brings back all members but those to `ignore`, and return `error`."""
         return self.advise_start(error, [name for name in (*self.down, *self.refused) if name not in ignore])
 
-    def advise_moved_data(self, error: BaseException, name: str) -> None:
-        """Add the advice for a `lost` node whose data still exists elsewhere."""
+    def advise_on_missing_data(self, error: BaseException, name: str, change: Change) -> None:
+        """Add the advice for a `lost` node: to put its data back, or else to force the `change`."""
         stop = f"stop {name}, " if self.conditions[name] == "running" else ""
         start = cluster_command(self.topology.directory, "up", name)
         advise(error, f"if its data was only moved, {stop}put it back as {self.topology.data_dir(name)}; then: {start}")
+
+        forced = cluster_command(self.topology.directory, change, name, "--force")
+        advise(error, f"otherwise, give up any writes at level one that only {name} held", forced)
 
     def advise_start(self, error: E, names: Collection[str]) -> E:
         """Add the advice that makes these nodes running members, and return `error`."""
@@ -257,9 +261,7 @@ class Roster:
             purge = cluster_command(directory, "down", "--purge")
             return advise(error, f"all members run outside this directory; to delete it: {purge}")
         for name in lost:
-            self.advise_moved_data(error, name)
-            text = f"otherwise, let {name} join again, giving up any writes at level one that only it held"
-            advise(error, text, cluster_command(directory, "add", name, "--force"))
+            self.advise_on_missing_data(error, name, "add")
         for name in removed:
             advise(error, f"let {name} join again", cluster_command(directory, "add", name))
         return error
