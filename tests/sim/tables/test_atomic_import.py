@@ -11,7 +11,7 @@ from kvstore import limits
 from kvstore.client import KeyPart, txn
 from kvstore.errors import BadRequest
 from kvstore.model.features import NAMED_LARGE_TRANSACTIONS
-from tests.support.table_store import TableStore
+from tests.support.table_store import PASSWORD, TableStore
 
 STEPS_MAX = limits.LARGE_TXN_OPS_MAX
 MIRROR = "kv import app.env --prefix app/ --delete-extra"
@@ -83,6 +83,28 @@ def test_error_stops_the_import_before_it_writes_unless_a_pipe_is_long(store, co
     assert (done.exit_code, len(store.keys())) == (Exit.INVALID, written)
     assert f":{count + 1}: key 'bad'" in done.messages
     assert ("the rest was not read\nkv: imported 1,030 keys" if written else "nothing was imported") in done.messages
+
+
+def test_tree_is_written_at_one_revision_or_not_at_all(store):
+    Path("tree").mkdir()
+    Path("tree/a").write_text("1")
+    Path("tree/b").write_bytes(bytes(limits.VALUE_BYTES_MAX + 1))
+    assert (store.run("kv import --tree tree").exit_code, store.keys()) == (Exit.INVALID, [])
+
+    Path("tree/b").write_text("2")
+    assert (store.run("kv import --tree tree").exit_code, store.keys(), revision(store)) == (Exit.OK, ["a", "b"], 1)
+
+
+def test_permission_for_one_key_suffices_to_import_it_and_to_read_its_json(store, monkeypatch):
+    monkeypatch.setenv("KV_NEW_PASSWORD", PASSWORD)
+    for command in ("role add r", "role grant r read,write --only a", "user add u", "user grant u r", "auth enable"):
+        assert store.run(f"kv {command}").exit_code == Exit.OK
+    monkeypatch.setenv("KV_USER", "u")
+    monkeypatch.setenv("KV_PASSWORD", PASSWORD)
+
+    assert (store.run("kv import - <<< a=1\nb=1").exit_code, store.keys()) == (Exit.NOT_ALLOWED, [])
+    assert store.run("kv import - <<< a=1").exit_code == Exit.OK
+    assert json.loads(store.run("kv get a -o json").output)["value"] == "1"
 
 
 @pytest.mark.parametrize("options", ["", "--dry-run", "--strip-prefix absent/"])

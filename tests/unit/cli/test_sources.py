@@ -394,6 +394,26 @@ async def test_key_without_a_name_is_skipped_only_if_it_is_an_empty_folder(key, 
     assert problem.by_rule == is_skipped
 
 
+@pytest.mark.parametrize("name", ["0.1.0.env", "0.1.0.json", "0.1.0.ndjson", "0.11.0.json", "0.11.0.ndjson"])
+async def test_export_of_an_earlier_release_is_read(name: str) -> None:
+    """The releases between and after these two wrote the same as they did."""
+    data = (Path(__file__).parents[2] / "golden" / "exports" / name).read_bytes()
+    strip = b"" if name.endswith(".env") else b"src/s/"
+
+    _, problems = await read(data)
+    keys, _ = await read(data, renaming=Renaming(strip))
+
+    assert problems == []
+    assert keys == {
+        b"B64": b"aGVsbG8=",
+        b"CMD": b"=ls",
+        b"EMPTY": b"",
+        b"HOST": b"db1.internal",
+        b"MOTD": 'it\'s "Grüße" $HOME\n`x`'.encode(),
+        b"PORT": b"5432",
+    }
+
+
 async def test_folder_entry_that_an_earlier_release_exported_is_skipped() -> None:
     assert await read(ndjson([{"key": "", "value": ""}, *KV_EXPORT])) == (KEYS, ["f:1: an empty folder entry"])
 
