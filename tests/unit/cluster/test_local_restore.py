@@ -73,10 +73,13 @@ def make_healthy(monkeypatch):
     monkeypatch.setattr(Roster, "has_majority", True)
 
 
-def test_each_restore_makes_one_new_cluster_and_keeps_the_former_data(topology):
+def test_each_restore_makes_one_new_cluster_and_keeps_the_former_data(topology, capsys):
     ids = ["old"]
     for number in (1, 2):
         assert restore() == 0
+        printed = capsys.readouterr().err
+        assert "keys at revision" in printed
+        assert f"the former data is in {topology.directory}/*/data.replaced-{number}" in printed
         for name in topology.names:
             assert ids[-1] in (topology.home(name) / f"data.replaced-{number}" / "identity.json").read_text()
         ids.append(cluster_id(topology))
@@ -212,6 +215,16 @@ def test_restore_that_is_killed_at_any_step_changes_all_nodes_or_none(topology, 
     assert outcomes == ({True} if then == "restore" else {True, False})
 
 
+def test_failed_restore_leaves_an_interrupted_one_whole(topology, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(data_swap, "finish", Mock(side_effect=[None, KeyboardInterrupt]))
+        assert restore() == 130
+    monkeypatch.setattr(new_cluster, "restore", Mock(side_effect=OSError("No space left on device")))
+
+    assert restore(file=OTHER_BACKUP) != 0
+    assert cluster_id(topology) != "old"
+
+
 def test_only_the_same_restore_finishes_an_interrupted_start_without_consent(topology, monkeypatch):
     startup.launch.side_effect = KeyboardInterrupt
     assert restore() == 130
@@ -247,3 +260,13 @@ def test_nodes_of_different_clusters_are_refused(topology, capsys, command):
     assert "kv cluster restore BACKUP --replace-data" in printed
     assert "to keep" not in printed
     assert not startup.launch.called
+
+
+def test_majority_of_one_cluster_can_be_kept(topology, capsys):
+    (topology.data_dir("n3") / "identity.json").write_text('{"cluster_id": "other"}')
+
+    assert kv("cluster", "up")[0] == 7
+
+    printed = capsys.readouterr().err
+    assert "to keep the cluster of n1, n2: kv cluster down n3 --dir" in printed
+    assert "move n3/data away" in printed
