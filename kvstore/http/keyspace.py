@@ -113,13 +113,19 @@ _VALUES: Final = [
 _Part = Annotated[KeyPartBody, Meta(extra_json_schema=constraint({"anyOf": _VALUES}))]
 
 
+class ListedKeyBody(KeyInfoBody):
+    """A key, as in a report of usage. `own_lease`: its lease came from `ttl_seconds`, and has no other key."""
+
+    own_lease: bool
+
+
 class KeyListBody(msgspec.Struct):
     """A page of keys, and the number of keys in the whole range."""
 
     strings: int
     collections: int
     streams: int
-    keys: list[KeyInfoBody]
+    keys: list[ListedKeyBody]
     cursor: str | None
 
 
@@ -150,10 +156,10 @@ async def get_keys(services: Services, request: Request, raw_key: str, query: st
     deadline = _deadline(params)
     keys_max = 1 if _KEY.name in params else limit
     cost_items = keys_max + 1  # so that a request that only counts is charged, too
-    page, next_start, counts = await _view(services, read, cost_items, level, deadline)
+    page, next_start, counts, own_leases = await _view(services, read, cost_items, level, deadline)
     page = await _with_remaining_time(services, page, level, deadline)
 
-    bodies = [KeyInfoBody(**info_json(info)) for info in page]
+    bodies = [ListedKeyBody(**info_json(info), own_lease=info.lease in own_leases) for info in page]
     cursor = None if next_start is None else Cursor(next_start)
     return _answer(services, request, KeyListBody(*counts, bodies, _encoded(cursor)), level)
 

@@ -198,3 +198,16 @@ async def test_failed_key_chunk_is_reported_and_the_others_are_written(store: Me
         None,
         "the key holds another type than its earlier parts",
     ]
+
+
+async def test_listing_tells_a_time_to_live_from_a_lease_that_others_may_use(client: AsyncClient) -> None:
+    await client.put("granted", "", lease=await client.grant(600))
+    await client.put("lasting", "")
+    for key in ("own", "shared/1"):
+        await client.put(key, "", ttl=600)
+    await client.put("shared/2", "", lease=(await client.get("shared/1")).lease)
+
+    listed = (await fetch_page(client, "/v1/keys", level="one"))["keys"]
+
+    assert len(listed) == 5
+    assert [each["key"] for each in listed if each["own_lease"]] == ["own"]
