@@ -13,17 +13,19 @@ export async function loadAccess() {
     permissions = body.permissions?.map((each) => ({ ...each, start: member(each, "start"), end: member(each, "end") })) ?? null;
     permissions?.sort((one, other) => (one.start < other.start ? -1 : 1));
   } catch {
-    // A 401 has opened the login dialog; the views report other errors.
-    permissions = null;
+    // What is known stays. A 401 has opened the login dialog; the views report other errors.
   }
 }
 
 const granted = (...wanted) => permissions?.filter(({ verbs }) => verbs.some((verb) => wanted.includes(verb))) ?? [];
 const isBelow = (key, end) => end === "" || key < end;
 
-// The parts of [start, end) that the user may read, ascending and disjoint. Without any it is the whole range, so that
-// the node's refusal is shown.
-export function readableRanges(start, end) {
+// The ranges of the keys with `prefix`, from `start` on, that the user may read: ascending and disjoint. If the whole
+// prefix is forbidden it is requested nevertheless, so that the node's refusal is shown.
+export function readableRanges(prefix, start) {
+  const end = prefixEnd(prefix);
+  if (permissions === null || !mayReadUnder(prefix)) return [[start, end]];
+
   const ranges = [];
   let next = start;
   for (const each of granted("read")) {
@@ -34,7 +36,7 @@ export function readableRanges(start, end) {
     if (to === end) break;
     next = to;
   }
-  return ranges.length > 0 ? ranges : [[start, end]];
+  return ranges;
 }
 
 // Whether the user may read any key with this prefix.

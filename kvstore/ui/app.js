@@ -2,6 +2,7 @@
 import { loadAccess, readsOnlySomeKeys } from "./access.js";
 import { onUnauthenticated } from "./api.js";
 import { el } from "./dom.js";
+import { hasDraft, mayDiscardDraft } from "./draft.js";
 import { usesServices } from "./fleet.js";
 import { follow, live, poll, refreshLive } from "./live.js";
 import { showLogin } from "./login.js";
@@ -48,7 +49,7 @@ const logout = document.getElementById("logout");
 
 let close = () => {};
 let shown = null;
-let startedFor;
+let asking = false;
 let stopServicesCheck = () => {};
 
 const linkTo = ([path, label]) => el("a", { href: `#/${path}` }, label);
@@ -63,7 +64,24 @@ more.addEventListener("keydown", (event) => {
   more.firstChild.focus();
 });
 
+// The address has changed already. If the user keeps the draft, it is changed back.
+async function navigate({ oldURL }) {
+  if (asking) return;
+  asking = true;
+  const leaves = await mayDiscardDraft();
+  asking = false;
+
+  if (leaves) route();
+  // A link has added an entry to the history, which has no state yet. Back and Forward have moved to an older one.
+  else if (history.state === null) history.replaceState({ user: session.user }, "", oldURL);
+  else history.pushState({ user: session.user }, "", oldURL);
+}
+
 function route() {
+  // An address can name keys, and Back must not show those of an earlier user.
+  const isForeign = history.state?.user && history.state.user !== session.user;
+  history.replaceState({ user: session.user }, "", isForeign ? "#/" : location.href);
+
   const [path, query] = location.hash.replace(/^#\/?/, "").split("?");
   const view = VIEWS.find(([each]) => each === path) ?? VIEWS[0];
   const parameters = Object.fromEntries((query ?? "").split("&").filter(Boolean).map((part) => part.split("=")));
@@ -117,20 +135,23 @@ document.getElementById("skip").addEventListener("click", (event) => {
   event.preventDefault();
   main.focus();
 });
-logout.addEventListener("click", () => {
-  session.logout();
-});
+logout.addEventListener("click", session.logout);
 onUnauthenticated(showLogin);
-session.onChange(start);
+
+let user = session.user;
+session.onLogin(() => {
+  // A new token of the same user leaves the view as it is.
+  if (user === session.user) loadAccess().then(refreshLive);
+  else start();
+  user = session.user;
+});
 
 // Shows the page for the current user. One who may read only some keys begins there, instead of at the overview.
 async function start() {
   showUser();
   await loadAccess();
-  const isNewUser = startedFor !== session.user;
-  startedFor = session.user;
-  if (isNewUser && readsOnlySomeKeys() && /^#?\/?$/.test(location.hash)) history.replaceState(null, "", "#/keys");
-  route();
+  if (readsOnlySomeKeys() && /^#?\/?$/.test(location.hash)) history.replaceState(null, "", "#/keys");
+  if (!hasDraft()) route(); // auth may have been enabled during an edit
   refreshLive();
   checkForServices();
 }
@@ -138,5 +159,5 @@ async function start() {
 setUpTheme(document.getElementById("theme"));
 follow(showStatus);
 showStatus();
-addEventListener("hashchange", route);
+addEventListener("hashchange", navigate);
 start();

@@ -44,14 +44,28 @@ export function decoded(text) {
   return text.replace(/%([0-9A-Fa-f]{2})/g, (_, hex) => String.fromCharCode(parseInt(hex, 16)));
 }
 
-// Invisible characters and bidirectional controls are escaped.
-const UNSEEN = /[\u0000-\u001f\u007f-\u009f\u00ad\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]/g;
+// Invisible characters and bidirectional controls are escaped, and so are spaces at either end.
+const UNSEEN = /^\s+|\s+$|[\u0000-\u001f\u007f-\u009f\u00ad\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]/g;
+const UNSEEN_BYTES = /^ +| +$|[^\x20-\x7e]/g;
+
+const escaper = (mark, digits) => (found) =>
+  [...found].map((char) => mark + char.charCodeAt(0).toString(16).padStart(digits, "0")).join("");
 
 export function shown(bytes) {
-  const text = textOf(bytes);
-  if (text !== null) return text.replace(UNSEEN, (char) => `\\u${char.charCodeAt(0).toString(16).padStart(4, "0")}`);
-  return bytes.replace(/[^\x20-\x7e]/g, (char) => `\\x${char.charCodeAt(0).toString(16).padStart(2, "0")}`);
+  return textOf(bytes)?.replace(UNSEEN, escaper("\\u", 4)) ?? bytes.replace(UNSEEN_BYTES, escaper("\\x", 2));
 }
+
+// Like `shown`, but of `bytesMax` bytes at most. The cut does not split a character.
+export function preview(bytes, bytesMax) {
+  if (bytes.length <= bytesMax) return shown(bytes);
+  const head = bytes.slice(0, bytesMax).replace(/[\xc0-\xff][\x80-\xbf]{0,3}$/, "");
+  return `${shown(head.replace(/ +$/, ""))}…`;
+}
+
+const lenient = new TextDecoder();
+
+// For comparing without regard to case, in any script.
+export const folded = (bytes) => lenient.decode(toArray(bytes)).normalize().toUpperCase();
 
 // The first byte string after all that begin with `prefix`; "" if there is none.
 export function prefixEnd(prefix) {

@@ -1,9 +1,9 @@
 // The elements of a collection or the events of a stream, as a table that grows a page at a time.
-import { fromBase64, fromText, shown } from "./bytes.js";
+import { fromBase64, fromText, preview } from "./bytes.js";
 import { el, table, tableRow } from "./dom.js";
 import { count } from "./format.js";
 import { elements } from "./kv.js";
-import { problemNotice } from "./notice.js";
+import { retryingNotice } from "./notice.js";
 
 const PAGE = 100;
 const CELL_BYTES_MAX = 1000;
@@ -11,12 +11,7 @@ const CELL_BYTES_MAX = 1000;
 // An element of a dump is text or {base64}.
 const bytesOf = (data) => (typeof data === "string" ? fromText(data) : fromBase64(data.base64));
 
-function cell(bytes) {
-  // The cut does not split a character.
-  const head = bytes.length > CELL_BYTES_MAX ? bytes.slice(0, CELL_BYTES_MAX).replace(/[\xc0-\xff][\x80-\xbf]{0,3}$/, "") : bytes;
-  return el("code", {}, shown(head), head !== bytes && "…");
-}
-
+const cell = (bytes) => el("code", {}, preview(bytes, CELL_BYTES_MAX));
 const dataCell = (data) => cell(bytesOf(data));
 const fieldsCell = (fields) => cell(fields.map((pair) => pair.map(bytesOf).join("=")).join("  "));
 
@@ -40,17 +35,18 @@ export function collectionViewer(about, options) {
   let cursor = null;
 
   async function load() {
+    if (more.disabled) return; // a retry and a click must not both append the next page
     more.disabled = true;
-    problems.replaceChildren();
     try {
       const page = await elements(about.key, { ...options, limit: PAGE, cursor });
+      problems.replaceChildren();
       const cells = page.elements.map((element, at) => cellsOf(element, rows.childElementCount + at));
       rows.append(...cells.filter(Boolean).map((each) => tableRow(heads, each)));
       cursor = cells.includes(null) ? null : page.cursor;
       more.hidden = cursor === null;
       status.textContent = more.hidden ? "" : `${count(rows.childElementCount)} of ${count(about.length)} are shown.`;
     } catch (error) {
-      if (error.name !== "AbortError") problems.append(problemNotice(error));
+      if (error.name !== "AbortError") problems.replaceChildren(retryingNotice(error, load));
     }
     more.disabled = false;
   }

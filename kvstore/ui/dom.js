@@ -77,7 +77,7 @@ export function facts(pairs) {
 }
 
 // Asks for confirmation; a promise of true or false.
-export function confirmed(question, detail, action) {
+export function confirmed(question, detail, action, refusal = "Cancel") {
   return new Promise((resolve) => {
     const head = newId("question");
     const dialog = el(
@@ -88,7 +88,7 @@ export function confirmed(question, detail, action) {
       el(
         "div",
         { class: "actions" },
-        el("button", { type: "button", onclick: () => dialog.close("no") }, "Cancel"),
+        el("button", { type: "button", onclick: () => dialog.close("no") }, refusal),
         el("button", { type: "button", class: "danger", onclick: () => dialog.close("yes") }, action),
       ),
     );

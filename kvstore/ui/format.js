@@ -46,6 +46,11 @@ export function seconds(number) {
 
 export const time = (ms) => new Date(ms).toLocaleString([], { dateStyle: "medium", timeStyle: "medium" });
 export const clock = (ms) => new Date(ms).toLocaleTimeString();
+// With the date, unless it is today.
+export const moment = (ms) => (new Date(ms).toDateString() === new Date().toDateString() ? clock(ms) : time(ms));
+
+// When a key expires, as of the read.
+export const expiry = ({ ttl_ms: ms }) => (ms === null ? "never" : `in ${seconds(ms / 1000)}`);
 
 // Milliseconds since 1970 of a stamp.
 export const stampMs = (stamp) => Number(stamp.split(".", 1)[0]);

@@ -1,9 +1,10 @@
 // The history of a key: all of it that the node keeps, read as a watch from the oldest revision on.
+import { Problem } from "./api.js";
 import { member, fromBase64 } from "./bytes.js";
 import { el, table } from "./dom.js";
 import { bytes, count, stampMs, time } from "./format.js";
 import { watch } from "./kv.js";
-import { empty, loading, problemNotice } from "./notice.js";
+import { empty, loading, retryingNotice } from "./notice.js";
 import { readEvents } from "./sse.js";
 import { valueViewer } from "./values.js";
 
@@ -26,6 +27,7 @@ export async function historyOf(key, last, signal) {
     if (last !== null && last < from) return { from, changes, cut };
     response = await watch({ key, from, signal: both });
   }
+
   try {
     await readEvents(response, ({ event, data }) => {
       const body = JSON.parse(data);
@@ -34,11 +36,12 @@ export async function historyOf(key, last, signal) {
         changes.push({ ...body, kind: event, key: member(body, "key"), revision: body.mod_revision, value });
         if (changes.length > KEPT_MAX) cut = Boolean(changes.shift());
         if (last !== null && body.mod_revision >= last) stop.abort();
-      } else stop.abort();
+      } else if (event === "progress") stop.abort();
     });
   } catch (error) {
     if (!stop.signal.aborted) throw error;
   }
+  if (!stop.signal.aborted) throw new Problem(503, { title: "Interrupted", detail: "The node could not send the whole history." });
   return { from, changes, cut };
 }
 
@@ -46,15 +49,19 @@ export async function historyOf(key, last, signal) {
 export function historyPanel(key, last, restore) {
   const aborting = new AbortController();
   const panel = el("section", { class: "panel history" }, el("h3", {}, "History"), loading());
-  historyOf(key, last, aborting.signal).then(
-    ({ from, changes, cut }) => panel.lastChild.replaceWith(shownHistory(from, changes, cut, restore)),
-    (error) => error.name !== "AbortError" && panel.lastChild.replaceWith(problemNotice(error)),
-  );
+  const load = () =>
+    historyOf(key, last, aborting.signal).then(
+      ({ from, changes, cut }) => panel.lastChild.replaceWith(shownHistory(from, changes, cut, restore)),
+      (error) => error.name !== "AbortError" && panel.lastChild.replaceWith(retryingNotice(error, load)),
+    );
+  load();
   return { panel, close: () => aborting.abort() };
 }
 
 function shownHistory(from, changes, cut, restore) {
-  if (changes.length === 0) return empty(`No change since revision ${count(from)}: older revisions are compacted.`);
+  if (changes.length === 0) {
+    return empty(from > 1 ? `No change since revision ${count(from)}: older revisions are compacted.` : "No change is committed.");
+  }
   const view = el("div", { class: "then", "aria-live": "polite" });
   const showChange = (change) => {
     const actions = [el("button", { type: "button", onclick: () => restore(change.value) }, "Edit from this value")];

@@ -1,6 +1,6 @@
 // State that all views share: the cluster's status and one node's metrics, polled every two seconds while the page is
 // visible. The node supplies the samples from before the page was opened.
-import { requestJson, request } from "./api.js";
+import { requestJson, request, retryLater } from "./api.js";
 import { Sample } from "./metrics.js";
 
 const EVERY_MS = 2000;
@@ -23,19 +23,20 @@ export function follow(listener) {
   return () => listeners.delete(listener);
 }
 
-// Calls `show(await load())` now and every `everyMs` while the page is visible. A refusal ends it, because repeating the
-// request would only fill the audit log. Returns a function that stops it.
+// Calls `show(await load())` now and every `everyMs` while the page is visible. A refusal ends it, as `retryLater` has it.
+// Returns a function that stops it.
 export function poll(load, everyMs, show, showError) {
   let next = 0;
   let stopped = false;
   async function round() {
+    if (stopped) return;
     if (!document.hidden) {
       try {
         const result = await load();
         if (!stopped) show(result);
       } catch (error) {
         if (!stopped) showError(error);
-        if (error.status === 401 || error.status === 403) return;
+        if (error.status === 401 || error.status === 403) return retryLater(error, round);
       }
     }
     if (!stopped) next = setTimeout(round, everyMs);

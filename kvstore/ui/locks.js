@@ -2,7 +2,7 @@
 // NAME/LEASE, with its lease's ID in hexadecimal, and the oldest key holds the lock. There is no index of these keys, so
 // they are found through the leases.
 import { requestJson } from "./api.js";
-import { member, shown } from "./bytes.js";
+import { member, preview, shown } from "./bytes.js";
 import { stampMs } from "./format.js";
 import { scan } from "./kv.js";
 
@@ -10,6 +10,8 @@ import { scan } from "./kv.js";
 const NEW_LEASES_MAX = 100;
 const KNOWN_LEASES_MAX = 10;
 const HOLDER_BYTES_MAX = 120;
+// etcd's clients know a lease by its ID plus this (kvstore/etcd/records.py).
+const ETCD_LEASES_FROM = 1n << 60n;
 
 // The lock names of each inspected lease, least recently inspected first.
 const inspected = new Map();
@@ -17,7 +19,7 @@ const inspected = new Map();
 // The name of the lock that `key` contends for, or null.
 function lockName(key, lease) {
   const match = /^(.+)\/([0-9a-f]{1,16})$/s.exec(key);
-  return match && lease && parseInt(match[2], 16) === lease ? match[1] : null;
+  return match && lease && BigInt(`0x${match[2]}`) % ETCD_LEASES_FROM === BigInt(lease) ? match[1] : null;
 }
 
 async function inspect(id) {
@@ -38,7 +40,7 @@ async function loadLock(name) {
   if (!first) return null;
   return {
     name: shown(name),
-    holder: shown(first.value.slice(0, HOLDER_BYTES_MAX)) || `lease ${first.lease}`,
+    holder: preview(first.value, HOLDER_BYTES_MAX) || `lease ${first.lease}`,
     sinceMs: stampMs(first.stamp),
     waiting: contenders.length - 1,
     token: first.create_revision,

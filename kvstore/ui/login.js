@@ -4,9 +4,11 @@ import { session } from "./session.js";
 
 let dialog = null;
 
+session.onLogin(() => dialog?.close());
+
 export function showLogin() {
-  if (dialog) return;
-  const user = el("input", { autocomplete: "username", required: true, autocapitalize: "none", spellcheck: "false" });
+  if (dialog || session.ended) return;
+  const user = el("input", { value: session.user, autocomplete: "username", required: true, autocapitalize: "none", spellcheck: "false" });
   const secret = el("input", { type: "password", autocomplete: "current-password", required: true });
   const message = el("p", { class: "wrong", role: "alert" });
   const button = el("button", { class: "main" }, "Log in");
@@ -27,7 +29,6 @@ export function showLogin() {
     message.textContent = "";
     try {
       await session.login(user.value, secret.value);
-      dialog?.close();
     } catch (error) {
       message.textContent = error.status ? error.message : "This node does not respond.";
       secret.select();
@@ -42,4 +43,5 @@ export function showLogin() {
   });
   document.body.append(dialog);
   dialog.showModal();
+  if (user.value) secret.focus();
 }

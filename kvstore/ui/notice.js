@@ -1,13 +1,13 @@
 // Notices for errors and results.
+import { isTransient, retryLater } from "./api.js";
 import { el } from "./dom.js";
 
 const HINTS = {
-  unreachable: "The page keeps retrying.",
   no_leader: "An election is in progress, or a majority is down. Reads at level one still work.",
   no_quorum: "A majority of the members cannot be reached. Reads at level one still work.",
   forbidden: "Ask an administrator for a role that allows it.",
   compacted: "That revision has been compacted.",
-  overloaded: "The node is overloaded. Try again in a moment.",
+  overloaded: "The node is overloaded.",
 };
 
 const OUTCOMES = {
@@ -16,8 +16,8 @@ const OUTCOMES = {
   committed: "The write took effect nevertheless.",
 };
 
-// `write`: the request was a write, so its outcome is shown.
-export function problemNotice(error, { write = false, actions = [] } = {}) {
+// `outcome`: that of a write. Without one the request was a read, which the caller repeats if the failure may pass.
+export function problemNotice(error, { outcome = null, actions = [] } = {}) {
   const title = error.body?.title || (error.code === "unreachable" ? "No response" : error.name || "Error");
   const missing = error.body?.missing ?? [];
   return el(
@@ -26,14 +26,22 @@ export function problemNotice(error, { write = false, actions = [] } = {}) {
     el("strong", {}, error.status ? `${title} (${error.status})` : title),
     el("p", {}, error.message),
     missing.length > 0 && el("p", {}, `Missing: ${missing.join(", ")}.`),
-    write && error.outcome && el("p", { class: "outcome" }, OUTCOMES[error.outcome] ?? error.outcome),
+    outcome && el("p", { class: "outcome" }, OUTCOMES[outcome] ?? outcome),
     HINTS[error.code] && el("p", { class: "soft" }, HINTS[error.code]),
+    !outcome && isTransient(error) && el("p", { class: "soft" }, "The page keeps retrying."),
     actions.length > 0 && el("div", { class: "actions" }, actions),
   );
 }
 
 // For a view that could not be loaded. After a 401 the login dialog is open, and says enough.
-export const loadNotice = (error) => (error.status === 401 ? empty("Log in to see this.") : problemNotice(error));
+export const loadNotice = (error, options) => (error.status === 401 ? empty("Log in to see this.") : problemNotice(error, options));
+
+// For a read that is not polled: `again` repeats it, if the notice is still shown by then.
+export function retryingNotice(error, again, options) {
+  const notice = loadNotice(error, options);
+  retryLater(error, () => notice.isConnected && again());
+  return notice;
+}
 
 export function goodNotice(title, ...rest) {
   return el("div", { class: "notice good", role: "status" }, el("strong", {}, title), rest);

@@ -3,23 +3,22 @@ import { encoded, shown } from "./bytes.js";
 import { collectionViewer } from "./collection.js";
 import { confirmed, el, facts } from "./dom.js";
 import { editor } from "./editor.js";
-import { bytes, count, seconds, stampMs, time } from "./format.js";
+import { bytes, count, expiry, stampMs, time } from "./format.js";
 import { historyPanel } from "./history.js";
-import { get, info, remove, removeAnyType } from "./kv.js";
-import { goodNotice, loading, openNotice, problemNotice } from "./notice.js";
+import { inspect, isConflict, isPending, remove, removeAnyType } from "./kv.js";
+import { goodNotice, loading, openNotice, retryingNotice } from "./notice.js";
 import { streamLink } from "./streams.js";
 import { valueViewer } from "./values.js";
-import { submitWrite, describeDelete } from "./writing.js";
+import { conflictNotice, resultNotice, submitWrite } from "./writing.js";
 
-const expiry = ({ ttl_ms: ms }) => (ms === null ? "never" : `in ${seconds(ms / 1000)}`);
+const PENDING_EVERY_MS = 1000;
 
-// `notice` reports the write that led here. `changed(key, exists)` is called after a write. Returns {panel, close}.
-export function recordPanel(key, { level, notice, back, changed, open }) {
-  const aborting = new AbortController();
+// `level()` is the level to read at. `saved`: the write that led here, as the editor reports it. `changed(key, exists)`
+// is called after a write. Returns {panel, reload, close}.
+export function recordPanel(key, { level, saved, back, changed }) {
   const body = el("div", {}, loading());
-  const out = el("div", { class: "out", "aria-live": "polite" }, notice);
+  const out = el("div", { class: "out", "aria-live": "polite" }, saved?.notice);
   const head = el("h2", { class: "key", tabindex: "-1" }, shown(key));
-  let closeHistory = () => {};
   const panel = el(
     "div",
     {},
@@ -28,34 +27,56 @@ export function recordPanel(key, { level, notice, back, changed, open }) {
     out,
     body,
   );
+  const deleted = `Deleted ${shown(key)}`;
+  let aborting = new AbortController();
+  let closeHistory = () => {};
+  let editing = false;
+  // Without a majority, a pending write can be read only at level one.
+  let pending = saved?.pending ?? false;
+
+  // Ends the reads for what is shown. Returns the options of the next read.
+  function stopReading() {
+    aborting.abort();
+    aborting = new AbortController();
+    closeHistory();
+    return { level: pending ? "one" : level(), signal: aborting.signal };
+  }
 
   async function load() {
+    if (editing) return;
+    const options = stopReading();
     try {
-      const options = { level, signal: aborting.signal };
-      const about = await info(key, options);
-      if (about === null) absent();
-      else if (about.type === "string") show({ ...(await get(key, options)), ttl_ms: about.ttl_ms });
-      else showCollection(about, options);
+      const found = await inspect(key, options);
+      pending = isPending(found);
+      if (found === null) absent();
+      else if (found.type === "string") show(found);
+      else showCollection(found, options);
+      if (pending) reloadOnceSettled(options);
     } catch (error) {
-      if (error.name === "AbortError") return;
-      if (error.code === "key_not_found") absent();
-      else {
-        const again = el("button", { type: "button", onclick: load }, "Try again");
-        body.replaceChildren(problemNotice(error, { actions: [again] }));
-      }
+      if (error.name !== "AbortError") body.replaceChildren(retryingNotice(error, load));
     }
+  }
+
+  // Errors are not shown here: the value on display is still the last that this node reported.
+  function reloadOnceSettled(options) {
+    setTimeout(async () => {
+      const stays = await inspect(key, options).then(isPending, () => true);
+      if (options.signal.aborted) return;
+      if (stays) reloadOnceSettled(options);
+      else load();
+    }, PENDING_EVERY_MS);
   }
 
   function absent() {
     const place = el("div");
     body.replaceChildren(
       openNotice("The key does not exist", el("p", {}, "Its history shows whether it was deleted.")),
-      el("div", { class: "actions" }, historyButton(null, place)),
+      el("div", { class: "actions" }, historyButton(null, place, (value) => edit(null, value))),
       place,
     );
   }
 
-  function historyButton(last, place, restore = () => {}) {
+  function historyButton(last, place, restore) {
     const toggle = (event) => {
       closeHistory();
       const opened = place.childElementCount > 0;
@@ -69,7 +90,6 @@ export function recordPanel(key, { level, notice, back, changed, open }) {
   }
 
   function show(record) {
-    const pending = record.mod_revision === 0;
     const metadata = [
       ["Revision", pending ? "pending" : count(record.mod_revision)],
       ["Version", count(record.version)],
@@ -115,53 +135,74 @@ export function recordPanel(key, { level, notice, back, changed, open }) {
     );
   }
 
-  async function eraseCollection(about) {
-    if (!(await confirmed(`Delete ${shown(key)}?`, `The whole ${about.type} is deleted. It has no history.`, "Delete"))) return;
-    try {
-      await removeAnyType(key);
-      out.replaceChildren(goodNotice("Committed", el("p", {}, `${describeDelete(key)}.`)));
-      body.replaceChildren();
-      changed(key, false);
-    } catch (error) {
-      out.replaceChildren(problemNotice(error, { write: true }));
-    }
+  function gone() {
+    changed(key, false);
+    if (editing) return;
+    stopReading();
+    absent();
   }
 
+  async function eraseCollection(about) {
+    if (!(await confirmed(`Delete ${shown(key)}?`, `The whole ${about.type} is deleted. It has no history.`, "Delete"))) return;
+    submitWrite(out, (name) => removeAnyType(key, { name }), {
+      written: () => {
+        out.replaceChildren(goodNotice("Committed", el("p", {}, `${deleted}.`)));
+        gone();
+      },
+    });
+  }
+
+  // `record` is null if the key does not exist.
   function edit(record, value = record.value) {
-    closeHistory();
+    stopReading();
+    editing = true;
     out.replaceChildren();
+    const finish = () => {
+      editing = false;
+      body.replaceChildren(loading());
+      if (panel.isConnected) load();
+    };
     const form = editor({
+      key,
       record,
       value,
-      written: (_key, _response, result) => {
+      written: (write) => {
         changed(key, true);
-        open(key, { notice: result });
+        out.replaceChildren(write.notice);
+        pending = write.pending;
+        finish();
       },
-      cancelled: () => show(record),
+      cancelled: finish,
     });
     body.replaceChildren(form);
     form.querySelector("textarea").focus();
   }
 
   async function erase(record) {
-    const detail = `It is deleted only if it is unchanged since revision ${record.mod_revision}.`;
-    if (!(await confirmed(`Delete ${shown(key)}?`, record.mod_revision ? detail : "It is deleted unconditionally.", "Delete"))) {
-      return;
-    }
-    const options = { level: "quorum", condition: record.mod_revision || null };
-    const response = await submitWrite(out, describeDelete(key), (name) => remove(key, { ...options, name }));
-    if (response) {
-      absent();
-      changed(key, false);
-    }
+    const condition = isPending(record) ? null : record.mod_revision;
+    const detail = condition ? `It is deleted only if it is unchanged since revision ${condition}.` : "It is deleted unconditionally.";
+    if (!(await confirmed(`Delete ${shown(key)}?`, detail, "Delete"))) return;
+    submitWrite(out, (name) => remove(key, { level: "quorum", condition, name }), {
+      written: (response) => {
+        out.replaceChildren(resultNotice(response, deleted));
+        gone();
+      },
+      refused: (error) => {
+        if (!isConflict(error)) return;
+        out.replaceChildren(conflictNotice("Someone has changed this key", "It is shown as it is now."));
+        load();
+      },
+    });
   }
 
   load();
   return {
     panel,
-    close: () => {
-      aborting.abort();
-      closeHistory();
+    // After a change of the level, which then holds for a pending write too.
+    reload: () => {
+      pending = false;
+      load();
     },
+    close: stopReading,
   };
 }

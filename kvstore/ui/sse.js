@@ -1,11 +1,14 @@
 // Server-sent events over fetch, which can carry a token; EventSource cannot.
+import { Unreachable } from "./api.js";
 
-// Calls `onEvent({id, event, data})` for each event until the stream ends. Throws read errors.
+// Calls `onEvent({id, event, data})` for each event until the stream ends. Throws Unreachable, AbortError.
 export async function readEvents(response, onEvent) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
   for (;;) {
-    const { value, done } = await reader.read();
+    const { value, done } = await reader.read().catch((error) => {
+      throw error.name === "AbortError" ? error : new Unreachable();
+    });
     if (done) return;
     const blocks = (rest + value).split("\n\n");
     rest = blocks.pop();

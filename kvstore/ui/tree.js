@@ -1,16 +1,12 @@
 // The keys as a tree of folders at `/` and `:`, loaded level by level and page by page: only what is shown is requested.
 // A folder is skipped by continuing after its last key, so that its size does not matter.
-import { prefixEnd } from "./bytes.js";
+import { folded, prefixEnd } from "./bytes.js";
 import { countOf, page } from "./kv.js";
 
 const PAGE = 300;
 const ROUND_ITEMS_MIN = 100;
 const ROUNDS_MAX = 60;
 const COUNTS_AT_ONCE = 2;
-const REVEAL_LOADS_MAX = 20;
-
-// Capital letters of ASCII are the same as small ones; other bytes are themselves.
-const folded = (bytes) => bytes.replace(/[A-Z]+/g, (letters) => letters.toLowerCase());
 
 // A segment ends with a separator. Leading separators belong to it, as in Django's ":1:".
 const SEGMENT = /^[/:]*[^/:]+[/:]/;
@@ -58,21 +54,35 @@ export class Tree {
     this.aborting.abort();
   }
 
+  matches(key) {
+    return folded(key).includes(this.text);
+  }
+
+  // The folders in view whose last load has failed.
+  get failed() {
+    return this.rows.filter(({ item, folder }) => item === null && folder.error).map(({ folder }) => folder);
+  }
+
   toggle(folder, open = !folder.open) {
     folder.open = open;
     if (open && folder.items.length === 0 && !folder.done) this.more(folder);
     this.flatten();
   }
 
-  // Opens the folders that `key` is in. Returns the row of the key, -1 if it is not there, or too far down a long folder.
-  async reveal(key) {
+  // Opens the folders that `key` is in, and loads them as far as the key, for as long as it is `wanted()`. Returns the
+  // row of the key, or -1.
+  async reveal(key, wanted) {
+    if (!key.startsWith(this.root.prefix) || !this.matches(key)) return -1;
+
     let folder = this.root;
-    for (let loads = 0; folder; loads++) {
-      const inner = subfolderOf(folder, key);
-      const item = folder.items.find((each) => (inner ? each.prefix === inner : each.key === key));
-      if (item instanceof Folder) this.toggle((folder = item), true);
-      else if (item || folder.done || folder.error || loads >= REVEAL_LOADS_MAX) break;
-      else await this.more(folder);
+    while (folder) {
+      const inner = this.text ? null : subfolderOf(folder, key);
+      while (!folder.done && folder.next <= (inner ?? key)) {
+        await this.more(folder);
+        if (folder.error || !wanted()) return -1;
+      }
+      folder = inner && folder.items.find((each) => each.prefix === inner);
+      if (folder) this.toggle(folder, true);
     }
     return this.rows.findIndex(({ item }) => item?.key === key);
   }
@@ -94,7 +104,7 @@ export class Tree {
     if (item instanceof Folder) this.applyIn(item, key, exists);
     if (!exists) {
       if (item && (!inner || (item.done && item.items.length === 0))) items.splice(at, 1);
-    } else if (!item && (folder.done || name < folder.next) && folded(key).includes(this.text)) {
+    } else if (!item && (folder.done || name < folder.next) && this.matches(key)) {
       items.splice(at, 0, inner ? new Folder(name, folder.depth + 1) : { key, type: "string" });
     }
     this.counting.push(folder);
@@ -108,12 +118,12 @@ export class Tree {
   }
 
   async load(folder) {
-    folder.error = null;
     this.flatten();
     try {
       let added = 0;
       for (let round = 0; round < ROUNDS_MAX && added < ROUND_ITEMS_MIN && !folder.done; round++) {
         added += await this.page(folder);
+        folder.error = null;
       }
     } catch (error) {
       if (error.name !== "AbortError") folder.error = error;
@@ -123,7 +133,8 @@ export class Tree {
   async page(folder) {
     const { prefix, items } = folder;
     const first = folder.next === prefix;
-    const result = await page(folder.next, prefixEnd(prefix), {
+    const result = await page(prefix, {
+      start: folder.next,
       level: this.level,
       limit: PAGE,
       signal: this.aborting.signal,
@@ -131,7 +142,7 @@ export class Tree {
     if (first) folder.count = result.count;
     const before = items.length;
     if (this.text) {
-      items.push(...result.records.filter((record) => folded(record.key).includes(this.text)));
+      items.push(...result.records.filter((record) => this.matches(record.key)));
       folder.done = !result.more;
       if (!folder.done) folder.next = `${result.records.at(-1).key}\0`;
       return items.length - before;

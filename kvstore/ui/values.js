@@ -7,7 +7,7 @@ import { indented } from "./json.js";
 const TEXT_SHOWN_MAX = 256 << 10;
 const HEX_SHOWN_MAX = 64 << 10;
 
-export function valueViewer(value) {
+export function valueViewer(value, name = "Value") {
   const text = textOf(value);
   const json = text === null || !/^\s*[[{"]/.test(text) ? null : indented(text);
   const forms = [
@@ -15,7 +15,7 @@ export function valueViewer(value) {
     ["JSON", json === null ? null : () => cut(json, TEXT_SHOWN_MAX)],
     ["Hex", () => cut(hexDump(value.slice(0, HEX_SHOWN_MAX)), Infinity, value.length > HEX_SHOWN_MAX)],
   ];
-  const out = el("pre", { class: "value", tabindex: "0", "aria-label": "Value" });
+  const out = el("pre", { class: "value", tabindex: "0", "aria-label": name });
   const note = el("p", { class: "soft", role: "status" });
   const buttons = forms.map(([label, make]) =>
     el(

@@ -73,6 +73,8 @@ export class VirtualList {
   }
 
   show(at) {
+    // Rows may have been added since the last frame, and a list scrolls only as far as it is high.
+    this.draw();
     const top = at * this.rowHeight;
     if (top < this.host.scrollTop) this.host.scrollTop = top;
     else if (top + this.rowHeight > this.host.scrollTop + this.host.clientHeight) {

@@ -60,7 +60,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     report.write(write_run(run, "stale"))
 
     started = bring_up(
-        directory / "cluster", nodes=3, redis=True, env={**STEADY, "KV_UI_REPORTS_DIR": str(directory / "reports")}
+        directory / "cluster",
+        nodes=3,
+        redis=True,
+        etcd=True,
+        env={**STEADY, "KV_UI_REPORTS_DIR": str(directory / "reports")},
     )
     yield started
     for name in started.topology.processes:

@@ -7,7 +7,8 @@ import pytest
 
 from kvcluster.supervisor import Cluster
 from kvstore.client import Client, Put
-from tests.support.web_page import MonitoredPage
+from tests.support.steady import wait_for
+from tests.support.web_page import MonitoredPage, button, edit, pick, save_at_level_one, wait_for_value
 
 PASSWORD = "long enough"
 
@@ -31,7 +32,9 @@ def root_client(cluster: Cluster, kv: Client) -> Iterator[Client]:
         root.put(b"app/a", b"1", level="all")
         yield root
         root.disable_auth()
-        for prefix in ("app/", "shared/"):
+        root.delete_user("app")
+        root.delete_role("apps")
+        for prefix in ("app/", "shared/", "secret/"):
             root.delete_keys(prefix)
         root.put(b"app/a", b"1", level="all")
 
@@ -89,10 +92,145 @@ def test_logged_in_user_determines_what_is_visible(page: MonitoredPage, root_cli
     assert tab.evaluate("sessionStorage.length") == 0
 
     log_in(tab, "root", PASSWORD)
-    tab.get_by_role("button", name="Open kill-7").click()
+    button(tab, "Log out root").wait_for()
+    page.go("reports").get_by_role("button", name="Open kill-7").click()
     tab.frame_locator("iframe").locator("h1").wait_for()
 
     page.go("watch?prefix=app")
     tab.get_by_text("Watching the prefix").wait_for()
     root_client.put(b"app/a", b"changed")
     tab.get_by_role("log").get_by_text("changed", exact=True).wait_for()
+
+
+def open_as(page: MonitoredPage, user: str, view: str) -> Any:
+    tab = page.go(view)
+    log_in(tab, user, PASSWORD)
+    tab.get_by_role("dialog").wait_for(state="detached")
+    button(tab, f"Log out {user}").wait_for()
+    return tab
+
+
+def renew_token(tab: Any) -> None:
+    """Move the page's clock to where it renews a token of 15 minutes, and wait until it has."""
+    token = tab.evaluate("sessionStorage['kvstore.token']")
+    tab.clock.fast_forward("11:00")
+    wait_for(lambda: tab.evaluate("sessionStorage['kvstore.token']") != token)
+
+
+def expire_token(tab: Any) -> None:
+    """The page must have been reloaded since the login, so that it has no password to renew the token with."""
+    tab.clock.fast_forward("16:00")
+    tab.get_by_role("dialog", name="Log in").wait_for()
+
+
+@pytest.mark.long
+def test_draft_outlasts_the_renewal_of_a_token(page: MonitoredPage, root_client: Client) -> None:
+    page.page.clock.install()
+    tab = open_as(page, "app", "keys?key=app%2fa")
+    edit(tab, "typed")
+
+    renew_token(tab)
+    renew_token(tab)
+
+    button(tab, "Save").click()
+    wait_for_value(tab, "typed")
+
+
+@pytest.mark.long
+def test_draft_outlasts_an_expired_token_and_a_changed_password(page: MonitoredPage, root_client: Client) -> None:
+    page.page.clock.install()
+    tab = open_as(page, "app", "keys?key=app%2fa")
+    tab.reload()
+    edit(tab, "typed")
+
+    expire_token(tab)
+    log_in(tab, "app", PASSWORD)
+    tab.get_by_role("dialog").wait_for(state="detached")
+
+    root_client.set_password("app", "another password")
+    tab.clock.fast_forward("11:00")
+    log_in(tab, "app", "another password")
+
+    button(tab, "Save").click()
+    wait_for_value(tab, "typed")
+
+
+@pytest.mark.long
+def test_watch_keeps_its_list_and_misses_nothing_across_logins(page: MonitoredPage, root_client: Client) -> None:
+    root_client.grant_permission("apps", ["watch"], prefix=b"app/")
+    root_client.put("app/a", "everywhere", level="all")
+    page.page.clock.install()
+    tab = open_as(page, "app", "watch")
+    tab.get_by_text("Watching the prefix").wait_for()
+    root_client.put("app/a", "first")
+    tab.get_by_role("log").get_by_text("first").wait_for()
+
+    renew_token(tab)
+    root_client.set_password("app", "another password")
+    tab.get_by_text("Waiting for a login.").wait_for()
+    root_client.put("app/a", "second")
+    log_in(tab, "app", "another password")
+
+    tab.get_by_role("log").get_by_text("second").wait_for()
+    assert tab.locator(".preview").all_inner_texts() == ["second", "first"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("end", ["logout", "expiry", "expiry and reload"])
+def test_nothing_of_a_user_is_left_for_the_next(page: MonitoredPage, root_client: Client, end: str) -> None:
+    root_client.put("secret/pw", "old", level="all")
+    page.page.clock.install()
+    tab = open_as(page, "root", "keys?key=secret%2fpw")
+    tab.reload()
+    edit(tab, "new")
+    save_at_level_one(tab)
+    tab.locator(".notice a").click()
+    tab.get_by_role("cell", name="Put secret/pw").wait_for()
+
+    if end == "logout":
+        with tab.expect_navigation():
+            button(tab, "Log out root").click()
+    else:
+        expire_token(tab)
+    if end == "expiry and reload":
+        tab.reload()
+    if end != "expiry":
+        page.go("receipts").get_by_text("No writes at level one").wait_for()
+    log_in(tab, "app", PASSWORD)
+    button(tab, "Log out app").wait_for()
+
+    page.go("receipts").get_by_text("No writes at level one").wait_for()
+    assert "secret" not in tab.evaluate("JSON.stringify([{...sessionStorage}, {...localStorage}])")
+
+    # The first entry of the tab's history was the address of root's key.
+    tab.evaluate("history.go(2 - history.length)")
+    tab.get_by_role("heading", name="Receipts").wait_for(state="detached")
+    tab.get_by_role("heading", level=1).wait_for()
+    assert "secret" not in tab.url + tab.content()
+
+
+@pytest.mark.long
+def test_user_of_one_large_folder_sees_no_refusal(page: MonitoredPage, root_client: Client) -> None:
+    root_client.revoke_permission("apps", ["read"], key=b"shared/motd")
+    root_client.put("app/a", "everywhere", level="all")
+
+    tab = open_as(page, "app", "keys")
+    tab.get_by_text("352 keys", exact=True).wait_for()
+    tab.get_by_text("Loading…").wait_for(state="detached")
+
+    assert tab.get_by_role("alert").count() == 0
+    pick(tab, "app/", "a")
+    wait_for_value(tab, "everywhere")
+
+
+@pytest.mark.long
+def test_user_without_the_lease_permission_keeps_an_expiry(page: MonitoredPage, root_client: Client) -> None:
+    root_client.put("app/a", "old", ttl=3_600, level="all")
+    lease = root_client.get("app/a").lease
+
+    tab = open_as(page, "app", "keys?key=app%2fa")
+    edit(tab, "new")
+    button(tab, "Save").click()
+    wait_for_value(tab, "new")
+
+    assert root_client.get("app/a").lease == lease

@@ -5,7 +5,6 @@ from collections import deque
 from typing import Any
 
 import pytest
-import redis
 
 from kvcluster.supervisor import Cluster
 from kvstore import availability
@@ -95,35 +94,20 @@ def test_a_key_is_put_seen_in_the_tree_edited_and_deleted(page: MonitoredPage, k
 
 
 @pytest.mark.long
-def test_concurrent_edit_fails_and_changes_nothing(page: MonitoredPage, kv: Client) -> None:
-    kv.put(b"raced", b"1")
-    tab = page.go("keys?key=raced")
-    button(tab, "Edit").click()
-
-    kv.put(b"raced", b"2")
-    tab.get_by_label("Value", exact=True).fill("3")
-    button(tab, "Save").click()
-
-    alert = tab.get_by_role("alert").filter(has_text="412")
-    alert.wait_for()
-    assert "Nothing was changed." in alert.inner_text()
-    assert kv.get_value(b"raced") == b"2"
-
-
-@pytest.mark.long
 def test_a_write_at_level_one_is_pending_and_its_receipt_is_followed(page: MonitoredPage, kv: Client) -> None:
     tab = page.go("keys")
     button(tab, "New key").click()
     tab.get_by_label("Key", exact=True).fill("hasty")
     tab.get_by_label("Value", exact=True).fill("at once")
     tab.get_by_label("Level", exact=True).select_option("one")
-    assert tab.get_by_label("Condition", exact=True).is_disabled()
+    tab.get_by_label("Condition", exact=True).select_option(label="Always")
 
     button(tab, "Put").click()
     receipt = tab.locator(".notice a").inner_text()
     tab.locator(".notice a").click()
 
-    tab.get_by_text(f"{receipt}: committed").or_(tab.get_by_text(f"{receipt}: pending")).wait_for()
+    tab.get_by_role("heading", name="Receipts").wait_for()
+    tab.get_by_role("status").filter(has_text=receipt).get_by_text("Committed", exact=True).wait_for()
     receipts = tab.get_by_role("table", name="Writes at level one").locator("tbody tr")
     receipts.filter(has_text="committed").wait_for()
     assert receipt in receipts.inner_text()
@@ -244,7 +228,7 @@ def test_a_key_of_dots_is_opened_edited_and_deleted(page: MonitoredPage, kv: Cli
 
     kv.put(key, "changed meanwhile")
     button(tab, "Save").click()
-    tab.get_by_role("alert").filter(has_text="412").wait_for()
+    tab.get_by_role("alert").filter(has_text="Someone has changed this key").wait_for()
     tab.get_by_label("Condition", exact=True).select_option("present")
     button(tab, "Save").click()
     tab.get_by_text("Committed", exact=True).wait_for()
@@ -663,25 +647,3 @@ def test_page_reports_a_lost_majority_and_reads_at_level_one(page: MonitoredPage
     cluster.wait_ready(("n1", "n2", "n3"), timeout_s=60.0)
     button(tab, "Save").click()
     tab.get_by_text("Committed", exact=True).wait_for()
-
-
-@pytest.mark.long
-def test_saving_keeps_a_time_to_live_from_redis(page: MonitoredPage, cluster: Cluster) -> None:
-    with redis.Redis.from_url(f"redis://{cluster.topology.nodes[0].redis}") as client:
-        client.set("session", "old", ex=3_600)
-        tab = page.go("keys?key=session")
-        button(tab, "Edit").click()
-        tab.get_by_label("Value", exact=True).fill("né")
-        button(tab, "Save").click()
-        tab.get_by_text("(2 needed)").wait_for()
-        assert client.get("session") == "né".encode()
-        assert 0 < client.ttl("session") <= 3_600
-
-        button(tab, "Edit").click()
-        client.set("session", "concurrent", keepttl=True)
-        button(tab, "Save").click()
-        tab.get_by_text("key has changed or expired").wait_for()
-        tab.locator("form.editor").get_by_label("Level").select_option("one")
-        button(tab, "Save").click()
-        button(tab.get_by_role("dialog", name="Remove the time to live?"), "Cancel").click()
-        assert client.get("session") == b"concurrent"

@@ -75,6 +75,27 @@ def button(page: Any, name: str) -> Any:
     return page.get_by_role("button", name=name, exact=True)
 
 
+def field(page: Any, label: str) -> Any:
+    return page.get_by_label(label, exact=True)
+
+
+def edit(page: Any, text: str) -> None:
+    """Open the editor of the key that is shown, and replace its value."""
+    button(page, "Edit").click()
+    page.get_by_role("textbox", name="Value", exact=True).fill(text)
+
+
+def save_at_level_one(page: Any) -> None:
+    field(page, "Level").select_option("one")
+    field(page, "Condition").select_option(label="Always")
+    button(page, "Save").click()
+
+
+def wait_for_value(page: Any, text: str) -> None:
+    """Wait until the key that is shown has this value, and is not being edited."""
+    page.locator('pre[aria-label="Value"]').get_by_text(text, exact=True).wait_for()
+
+
 def pick(page: Any, *path: str) -> None:
     """Click through the folders of `path` in the key tree, and then its last element."""
     for position, name in enumerate(path):

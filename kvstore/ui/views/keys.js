@@ -2,9 +2,10 @@
 import { prefixesFor, readsOnlySomeKeys } from "../access.js";
 import { decoded, encoded, fromText, shown, textOf } from "../bytes.js";
 import { choice, el, field, tag } from "../dom.js";
+import { mayDiscardDraft } from "../draft.js";
 import { editor } from "../editor.js";
 import { count, plural } from "../format.js";
-import { loading, problemNotice } from "../notice.js";
+import { loading, retryingNotice } from "../notice.js";
 import { recordPanel } from "../record.js";
 import { databaseOf, Folder, Tree } from "../tree.js";
 import { VirtualList } from "../virtual.js";
@@ -28,9 +29,10 @@ export function mount(host, parameters) {
   const detail = el("section", { class: "detail", "aria-label": "Selected key" });
   const split = el("div", { class: "split" });
   let tree = null;
+  let shownError;
   let active = 0;
   let chosen = null;
-  let closeDetail = () => {};
+  let opened = null; // the panel of the chosen key
 
   const virtual = new VirtualList({
     host: list,
@@ -80,7 +82,7 @@ export function mount(host, parameters) {
     if (item === null) {
       if (folder.error) tree.more(folder);
     } else if (item instanceof Folder) tree.toggle(item);
-    else open(item.key);
+    else leaveDraft(() => open(item.key));
     drawn();
   }
 
@@ -114,26 +116,42 @@ export function mount(host, parameters) {
 
   function show() {
     const { root } = tree;
-    problems.replaceChildren();
-    if (root.error) {
-      const again = () => tree.more(root);
-      const atOne = () => ((level.value = "one"), load());
-      const actions = [el("button", { type: "button", onclick: again }, "Try again")];
-      if (root.error.status === 503) actions.push(el("button", { type: "button", onclick: atOne }, "Read at level one"));
-      problems.append(problemNotice(root.error, { actions }));
-    }
+    showProblem();
     const none = root.done && root.items.length === 0;
     list.hidden = none || (root.error !== null && root.items.length === 0);
     if (none) {
       const contains = tree.text && ` contains ${shown(fromText(text.value))}`;
       const begins = root.prefix && `${contains && " and"} begins with ${shown(root.prefix)}`;
       const what = contains || begins ? `No key${contains}${begins}.` : "There are no keys yet.";
-      problems.append(el("p", { class: "empty" }, what));
+      problems.replaceChildren(el("p", { class: "empty" }, what));
     }
     const all = root.count === null ? "" : plural(root.count, "key");
     const matches = `${count(root.items.length)}${root.done ? "" : " or more"} of `;
     total.textContent = tree.text && all ? matches + all : all;
     drawn();
+  }
+
+  // A notice stays until another error replaces it, since it is the notice that retries.
+  function showProblem() {
+    const error = tree.failed[0]?.error;
+    if (error && error === shownError) return;
+    shownError = error;
+    if (!error) return problems.replaceChildren();
+
+    const atOne = () => ((level.value = "one"), changeLevel());
+    const actions = error.status === 503 && level.value !== "one" ? [el("button", { type: "button", onclick: atOne }, "Read at level one")] : [];
+    problems.replaceChildren(retryingNotice(error, retry, { actions }));
+  }
+
+  async function retry() {
+    await Promise.all(tree.failed.map((folder) => tree.more(folder)));
+    if (tree.failed.length === 0) reveal();
+  }
+
+  function changeLevel() {
+    load();
+    reveal();
+    opened?.reload();
   }
 
   function load() {
@@ -152,49 +170,58 @@ export function mount(host, parameters) {
     });
   }
 
-  function reveal(key) {
-    const { root } = tree;
-    tree.reveal(key).then((at) => tree.root === root && at >= 0 && moveTo(at));
+  // Scrolls the tree to the chosen key.
+  async function reveal() {
+    if (chosen === null) return;
+    const [key, searched] = [chosen, tree];
+    const wanted = () => chosen === key && tree === searched;
+    const at = await tree.reveal(key, wanted);
+    if (at >= 0 && wanted()) moveTo(at);
   }
 
   // -- the selected key
 
   const changed = (key, exists) => tree.apply(key, exists);
 
-  function open(key, { notice = null } = {}) {
+  async function leaveDraft(next) {
+    if (await mayDiscardDraft()) next();
+  }
+
+  // Closes what is open, and puts `key`, which may be null, into the address and the tree.
+  function choose(key) {
+    opened?.close();
+    opened = null;
     chosen = key;
-    history.replaceState(null, "", `#/keys?prefix=${encoded(fromText(prefix.value))}&key=${encoded(key)}`);
-    closeDetail();
+    const keyPart = key === null ? "" : `&key=${encoded(key)}`;
+    history.replaceState(history.state, "", `#/keys?prefix=${encoded(fromText(prefix.value))}${keyPart}`);
+    drawn();
+  }
+
+  // `saved`: the write that led here, as the editor reports it.
+  function open(key, saved) {
+    choose(key);
     split.classList.add("has-detail");
-    const { panel, close } = recordPanel(key, { level: level.value, notice, back, changed, open });
-    closeDetail = close;
-    detail.replaceChildren(panel);
-    if (tree) drawn();
+    opened = recordPanel(key, { level: () => level.value, saved, back: () => leaveDraft(back), changed });
+    detail.replaceChildren(opened.panel);
   }
 
   function back() {
-    chosen = null;
-    closeDetail();
-    closeDetail = () => {};
+    choose(null);
     split.classList.remove("has-detail");
     detail.replaceChildren(nothing());
-    history.replaceState(null, "", `#/keys?prefix=${encoded(fromText(prefix.value))}`);
-    if (tree) drawn();
     list.focus();
   }
 
   function create() {
-    chosen = null;
-    closeDetail();
-    closeDetail = () => {};
+    choose(null);
     split.classList.add("has-detail");
     const form = editor({
-      record: null,
       prefix: fromText(prefix.value) || prefixesFor("write")[0],
-      written: (key, _response, notice) => {
-        changed(key, true);
-        open(key, { notice });
-        reveal(key);
+      written: (saved) => {
+        changed(saved.key, true);
+        if (!form.isConnected) return; // the user has moved on
+        open(saved.key, saved);
+        reveal();
       },
       cancelled: back,
     });
@@ -211,32 +238,31 @@ export function mount(host, parameters) {
       role: "search",
       onsubmit: (event) => {
         event.preventDefault();
-        back();
-        load();
+        leaveDraft(() => (back(), load()));
       },
     },
     field("Prefix", prefix),
     field("Contains", text),
     field("Read at level", level),
     el("button", {}, "Show"),
-    el("button", { type: "button", class: "main", onclick: create }, "New key"),
+    el("button", { type: "button", class: "main", onclick: () => leaveDraft(create) }, "New key"),
     total,
   );
-  level.addEventListener("change", load);
+  level.addEventListener("change", changeLevel);
   host.append(search, split);
   split.append(el("div", { class: "side" }, problems, list), detail);
   detail.append(nothing());
   problems.append(loading());
   load();
   if (parameters.key !== undefined) {
-    const key = decoded(parameters.key);
-    open(key);
-    reveal(key);
+    open(decoded(parameters.key));
+    reveal();
   }
   return () => {
+    chosen = null;
     tree?.close();
     virtual.close();
-    closeDetail();
+    opened?.close();
     cancelAnimationFrame(frame);
   };
 }

@@ -1,10 +1,11 @@
 // Leases, with their remaining time and their keys.
-import { requestJson, newIdempotencyKey } from "../api.js";
+import { requestJson } from "../api.js";
 import { encoded, member, shown } from "../bytes.js";
 import { confirmed, el, facts, field } from "../dom.js";
 import { count, plural, seconds } from "../format.js";
-import { empty, goodNotice, loading, problemNotice } from "../notice.js";
+import { empty, goodNotice, loading, problemNotice, retryingNotice } from "../notice.js";
 import { VirtualList } from "../virtual.js";
+import { submitWrite } from "../writing.js";
 
 const ROW_PX = 32;
 const EVERY_MS = 5000;
@@ -78,7 +79,7 @@ export function mount(host, parameters) {
     try {
       show(await requestJson("GET", `/v1/leases/${id}`));
     } catch (error) {
-      detail.replaceChildren(problemNotice(error));
+      detail.replaceChildren(retryingNotice(error, () => choose(id)));
     }
   }
 
@@ -115,43 +116,43 @@ export function mount(host, parameters) {
     );
   }
 
-  async function attempt(work, describe) {
-    try {
-      const response = await work();
-      out.replaceChildren(goodNotice(describe(response)));
-      return response;
-    } catch (error) {
-      out.replaceChildren(problemNotice(error, { write: true }));
-      return null;
-    }
+  // `send(headers)` sends the write. `then(response)` follows a success.
+  function write(send, { describe, then }) {
+    submitWrite(out, (name) => send({ "Idempotency-Key": name }), {
+      written: (response) => {
+        out.replaceChildren(goodNotice(describe(response)));
+        if (!closed) then(response);
+      },
+    });
   }
 
-  async function grant(event) {
+  function grant(event) {
     event.preventDefault();
     const json = { ttl_seconds: Number(ttl.value) };
-    const headers = { "Idempotency-Key": newIdempotencyKey() };
-    const lease = await attempt(() => requestJson("POST", "/v1/leases", { json, headers }), (each) => `Granted lease ${each.id}`);
-    if (lease) {
-      await load();
-      await choose(lease.id);
-    }
+    write((headers) => requestJson("POST", "/v1/leases", { json, headers }), {
+      describe: (lease) => `Granted lease ${lease.id}`,
+      then: (lease) => load().then(() => choose(lease.id)),
+    });
   }
 
-  async function keep(id) {
-    const describe = (each) => `Lease ${id} renewed for ${seconds(each.ttl_seconds)}`;
-    if (await attempt(() => requestJson("POST", `/v1/leases/${id}/keepalive`), describe)) await choose(id);
+  function keep(id) {
+    write(() => requestJson("POST", `/v1/leases/${id}/keepalive`), {
+      describe: (lease) => `Lease ${id} renewed for ${seconds(lease.ttl_seconds)}`,
+      then: () => choose(id),
+    });
   }
 
   async function revoke(lease) {
     const detailed = `${plural(lease.keys.length, "key")} will be deleted with it.`;
     if (!(await confirmed(`Revoke lease ${lease.id}?`, detailed, "Revoke"))) return;
-    const headers = { "Idempotency-Key": newIdempotencyKey() };
-    const describe = (each) => `Revoked lease ${each.id}; ${plural(each.deleted, "key")} deleted`;
-    if (await attempt(() => requestJson("DELETE", `/v1/leases/${lease.id}`, { headers }), describe)) {
-      clearInterval(ticking);
-      detail.hidden = true;
-      await load();
-    }
+    write((headers) => requestJson("DELETE", `/v1/leases/${lease.id}`, { headers }), {
+      describe: (revoked) => `Revoked lease ${revoked.id}; ${plural(revoked.deleted, "key")} deleted`,
+      then: () => {
+        clearInterval(ticking);
+        detail.hidden = true;
+        load();
+      },
+    });
   }
 
   host.append(

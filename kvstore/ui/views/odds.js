@@ -4,13 +4,13 @@ import { requestJson } from "../api.js";
 import { el, field, table } from "../dom.js";
 import { chance, seconds } from "../format.js";
 import { follow, live } from "../live.js";
-import { loading, problemNotice } from "../notice.js";
+import { loading, problemNotice, retryingNotice } from "../notice.js";
 
 const LEVELS = ["one", "quorum", "all"];
 
 export function mount(host) {
   const nodes = el("input", { value: "1-9", pattern: "[0-9,\\-]+", required: true, spellcheck: "false" });
-  const p = el("input", { value: "1", inputmode: "decimal", required: true, pattern: "[0-9]+([.][0-9]+)?" });
+  const p = el("input", { type: "number", min: "0", max: "100", step: "any", value: "1", required: true });
   const out = el("div", { "aria-live": "polite" }, loading());
   const what = el("section", { class: "panel" });
   let drawn = "";
@@ -32,7 +32,7 @@ export function mount(host) {
       rows = result.rows;
       showRows();
     } catch (error) {
-      if (error.name !== "AbortError") out.replaceChildren(problemNotice(error));
+      if (error.name !== "AbortError") out.replaceChildren(retryingNotice(error, compute));
     }
   }
 

@@ -1,22 +1,8 @@
 // The outcomes of writes at level one.
-import { requestJson } from "../api.js";
 import { el, field, table } from "../dom.js";
 import { clock, count } from "../format.js";
-import { empty, problemNotice } from "../notice.js";
-import { receipts } from "../receipts.js";
-
-const EVERY_MS = 1000;
-const WORDS = {
-  pending: "The write is on one node's disk and waits for a leader.",
-  committed: "A majority has the write.",
-  superseded: "The write changed nothing: the key has a newer value.",
-  unknown: "The outcome is no longer recorded.",
-};
-const REASONS = {
-  lost: "The node that issued the receipt has lost the write or was removed.",
-  expired: "The receipt has expired; the write was committed or superseded.",
-  conflict: "Another request had used its idempotency key.",
-};
+import { empty, retryingNotice } from "../notice.js";
+import { fetchReceipt, meaningOf, RECEIPT_EVERY_MS, receiptNotice, receipts } from "../receipts.js";
 
 export function mount(host, parameters) {
   const id = el("input", { value: decodeURIComponent(parameters.id ?? ""), placeholder: "n1.1f6a3c2b1.7", spellcheck: "false", autocapitalize: "none", required: true });
@@ -26,14 +12,12 @@ export function mount(host, parameters) {
   let timer = 0;
   let closed = false;
 
-  const fetchReceipt = (text) => requestJson("GET", `/v1/receipts/${encodeURIComponent(text)}`);
-
   async function lookUp(event) {
     event?.preventDefault();
     try {
       out.replaceChildren(receiptNotice(await fetchReceipt(id.value.trim())));
     } catch (error) {
-      out.replaceChildren(problemNotice(error));
+      out.replaceChildren(retryingNotice(error, lookUp));
     }
   }
 
@@ -52,7 +36,7 @@ export function mount(host, parameters) {
     );
     if (closed) return;
     show();
-    timer = setTimeout(refresh, EVERY_MS);
+    timer = setTimeout(refresh, RECEIPT_EVERY_MS);
   }
 
   function show() {
@@ -68,7 +52,7 @@ export function mount(host, parameters) {
         each.what,
         el("span", { class: `tag ${state}` }, state),
         receipt?.revision ? count(receipt.revision) : "–",
-        receipt?.error ? receipt.error.message : (REASONS[receipt?.reason] ?? WORDS[state]),
+        receipt?.error ? receipt.error.message : meaningOf(receipt ?? { state }),
         clock(each.at),
       ];
     });
@@ -93,15 +77,4 @@ export function mount(host, parameters) {
     closed = true;
     clearTimeout(timer);
   };
-}
-
-function receiptNotice(receipt) {
-  const kind = { committed: "good", pending: "open", superseded: "open", unknown: "bad" }[receipt.state];
-  const at = receipt.revision ? ` Revision ${count(receipt.revision)}.` : "";
-  return el(
-    "div",
-    { class: `notice ${kind}` },
-    el("strong", {}, `${receipt.id}: ${receipt.state}`),
-    el("p", {}, (REASONS[receipt.reason] ?? WORDS[receipt.state]) + at),
-  );
 }

@@ -2,7 +2,7 @@
 import { requestJson, request } from "../api.js";
 import { el } from "../dom.js";
 import { bytes, plural, time } from "../format.js";
-import { empty, loading, problemNotice } from "../notice.js";
+import { empty, loading, retryingNotice } from "../notice.js";
 
 const KINDS = { chaos: "Faults", odds: "Odds" };
 const GOOD = new Set(["passed", "confirmed"]);
@@ -35,7 +35,7 @@ export function mount(host) {
         );
       }
     } catch (error) {
-      if (error.status !== 401) out.replaceChildren(problemNotice(error));
+      out.replaceChildren(retryingNotice(error, load));
     }
   }
 
@@ -81,7 +81,7 @@ export function mount(host) {
       close = () => removeEventListener("message", send);
       place.replaceChildren(frame);
     } catch (error) {
-      place.replaceChildren(problemNotice(error));
+      place.replaceChildren(retryingNotice(error, () => open(report)));
     }
   }
 

@@ -1,6 +1,6 @@
 // Event streams with their backlog; or the groups and newest events of one stream.
 import { requestJson } from "../api.js";
-import { decoded, fromText, shown } from "../bytes.js";
+import { decoded, fromText, preview, shown } from "../bytes.js";
 import { el, table, tag, update } from "../dom.js";
 import { bytes, count, plural, seconds, time } from "../format.js";
 import { poll } from "../live.js";
@@ -10,7 +10,7 @@ import { BACKLOGS_MAX, loadStreams, streamLink, streamPath } from "../streams.js
 const EVERY_MS = 2000;
 const NEWEST = 20;
 const STREAMS_MAX = 500;
-const VALUE_MAX = 200;
+const FIELDS_BYTES_MAX = 200;
 
 export function mount(host, parameters) {
   const place = el("div", {}, loading());
@@ -80,10 +80,10 @@ function groupRow(group) {
 function eventRow({ id, fields, fields_base64: encodedFields }) {
   const readable = Object.entries(fields).map(([name, value]) => `${name}=${value}`);
   const binary = Object.keys(encodedFields ?? {}).map((name) => `${name}: bytes`);
-  const text = shown(fromText([...readable, ...binary].join("  ")));
+  const text = [...readable, ...binary].join("  ");
   return [
     el("code", { class: "whole" }, id),
     el("time", {}, time(Number(id.split("-")[0]))),
-    el("code", {}, text.length > VALUE_MAX ? `${text.slice(0, VALUE_MAX)}…` : text),
+    el("code", {}, preview(fromText(text), FIELDS_BYTES_MAX)),
   ];
 }

@@ -4,7 +4,7 @@ import { decoded, encoded, shown } from "../bytes.js";
 import { el, table, update } from "../dom.js";
 import { bytes, count, plural } from "../format.js";
 import { usage } from "../kv.js";
-import { empty, loading, loadNotice } from "../notice.js";
+import { empty, loading, retryingNotice } from "../notice.js";
 
 const PREFIXES_MAX = 50;
 const LARGEST = 20;
@@ -53,7 +53,8 @@ export function mount(host, parameters) {
     } while (cursor !== null);
   }
 
-  load().catch((error) => error.name === "AbortError" || update(place, loadNotice(error)));
+  const start = () => load().catch((error) => error.name === "AbortError" || place.replaceChildren(retryingNotice(error, start)));
+  start();
   return () => aborting.abort();
 }
 

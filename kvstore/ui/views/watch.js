@@ -1,10 +1,12 @@
 // A live watch: the last ten thousand changes, newest first.
 import { prefixesFor } from "../access.js";
-import { decoded, fromBase64, fromText, encoded, member, shown, textOf } from "../bytes.js";
-import { choice, el, field } from "../dom.js";
-import { clock, count, plural } from "../format.js";
+import { isTransient, retryLater } from "../api.js";
+import { decoded, fromBase64, fromText, encoded, member, preview, shown, textOf } from "../bytes.js";
+import { choice, el, field, update } from "../dom.js";
+import { count, moment, plural, stampMs } from "../format.js";
 import { watch } from "../kv.js";
-import { problemNotice } from "../notice.js";
+import { follow, live } from "../live.js";
+import { loadNotice } from "../notice.js";
 import { readEvents } from "../sse.js";
 import { VirtualList } from "../virtual.js";
 
@@ -20,6 +22,7 @@ export function mount(host, parameters) {
   const what = el("input", { value: textOf(given) ?? "", placeholder: "all keys", spellcheck: "false", autocapitalize: "none" });
   const from = el("input", { inputmode: "numeric", pattern: "[0-9]*", placeholder: "now" });
   const state = el("p", { class: "state", role: "status" });
+  const stalled = el("p", { class: "warn", role: "status" });
   const problems = el("div");
   const stopButton = el("button", { type: "button", onclick: stop }, "Stop");
   const list = el("div", { class: "events", tabindex: "0", role: "log", "aria-live": "off", "aria-label": "Changes" });
@@ -45,7 +48,7 @@ export function mount(host, parameters) {
       el("span", { class: `tag ${change.kind}` }, change.kind),
       el("a", { class: "name", href: `#/keys?key=${encoded(change.key)}` }, shown(change.key)),
       el("span", { class: "preview" }, change.preview),
-      el("time", { class: "soft" }, clock(change.at)),
+      el("time", { class: "soft" }, change.at === null ? "–" : moment(change.at)),
     );
   }
 
@@ -79,6 +82,7 @@ export function mount(host, parameters) {
     const kept = total > EVENTS_MAX ? `, the newest ${count(EVENTS_MAX)} are kept` : "";
     const message = total ? `${text} ${plural(total, "change")}${kept}.` : text;
     if (state.textContent !== message) state.textContent = message;
+    update(stalled, aborting !== null && whyStalled());
   }
 
   async function run(begin) {
@@ -112,11 +116,15 @@ export function mount(host, parameters) {
         });
       } catch (error) {
         if (signal.aborted) return;
-        problems.replaceChildren(problemNotice(error));
+        problems.replaceChildren(loadNotice(error));
         if (error.code === "compacted" && error.body.revision) {
           lastId = null;
           next = error.body.revision;
-        } else if (error.status >= 400 && error.status < 500 && error.status !== 429) {
+        } else if (error.status === 401) {
+          showState("Waiting for a login.");
+          await new Promise((resolve) => retryLater(error, resolve));
+          continue;
+        } else if (!isTransient(error)) {
           stop();
           return;
         }
@@ -156,13 +164,16 @@ export function mount(host, parameters) {
       stopButton,
     ),
     state,
+    stalled,
     problems,
     none,
     list,
   );
   list.hidden = true;
   run(null);
+  const unfollow = follow(() => showState());
   return () => {
+    unfollow();
     aborting?.abort();
     clearTimeout(timer);
     cancelAnimationFrame(frame);
@@ -170,8 +181,15 @@ export function mount(host, parameters) {
   };
 }
 
+// A watch stays open at a node that is frozen or cut off, and its silence would look as if nothing changed.
+function whyStalled() {
+  if (live.clusterError?.status === 0) return "This node does not respond. Changes will appear when it does.";
+  return live.cluster?.leader === null ? "This node has no leader. Changes will appear when it has one." : null;
+}
+
+// The store does not record when a key was deleted.
 function changeOf(kind, body) {
-  const value = kind === "put" ? fromBase64(body.value_base64) : "";
-  const preview = shown(value.slice(0, PREVIEW_BYTES)) + (value.length > PREVIEW_BYTES ? "…" : "");
-  return { kind, key: member(body, "key"), revision: body.mod_revision, preview, at: Date.now() };
+  const change = { kind, key: member(body, "key"), revision: body.mod_revision, preview: "", at: null };
+  if (kind === "delete") return change;
+  return { ...change, preview: preview(fromBase64(body.value_base64), PREVIEW_BYTES), at: stampMs(body.stamp) };
 }

@@ -3,7 +3,6 @@
 import io
 import json
 import os
-import re
 import shutil
 import socket
 import subprocess
@@ -19,6 +18,7 @@ import pytest
 from kvcluster.topology import HOST, free_ports
 from kvstore.client import Client, KeyPart
 from tests.support.cli.kv_command import Kv
+from tests.support.programs.nginx import nginx_arguments
 from tests.support.steady import wait_for
 
 pytestmark = pytest.mark.long
@@ -39,25 +39,6 @@ def haproxy_arguments(directory, port, nodes):
     )
     (directory / "http.cfg").write_text(config)
     return ["-db", "-f", directory / "http.cfg"]
-
-
-def nginx_arguments(directory, port, nodes):
-    (location,) = re.findall(r"```nginx[^\n]*(.*?)```", (ROOT / "docs/guides/ui.md").read_text(), re.DOTALL)
-    paths = " ".join(f"{kind}_temp_path temp;" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
-    servers = " ".join(f"server {node};" for node in nodes)
-    (directory / "nginx.conf").write_text(f"""
-        daemon off;
-        master_process off;
-        pid nginx.pid;
-        events {{}}
-        http {{
-            access_log off;
-            {paths}
-            upstream nodes {{ {servers} }}
-            server {{ listen {HOST}:{port}; {location.replace("127.0.0.1:8480", "nodes")} }}
-        }}
-    """)
-    return ["-p", directory, "-e", "error.log", "-c", "nginx.conf"]
 
 
 PROXIES = {"haproxy": haproxy_arguments, "nginx": nginx_arguments}
