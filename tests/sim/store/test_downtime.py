@@ -6,7 +6,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from kvstore import limits
-from kvstore.errors import KvError, Overloaded
+from kvstore.errors import DeadlineExceeded, Overloaded, Unavailable
 from kvstore.model import commands
 from kvstore.model.features import CONFIRMED_DOWNTIME
 from kvstore.model.primitives import Level
@@ -49,13 +49,13 @@ def restart_all(cluster, down_ms, names=None, **clock_errors_ms):
 
 
 def first_results(cluster, request, names=None):
-    """Send `request` to each node until it succeeds there, and return the results."""
+    """Send `request` to each node until that node serves it, and return the results."""
 
     async def insist(name):
         while True:
             try:
                 return await cluster.call(name, request)
-            except KvError:
+            except (Unavailable, Overloaded, DeadlineExceeded):
                 await asyncio.sleep(0.002)
 
     async def everywhere():
