@@ -4,4 +4,4 @@ It imports no other package of this project, except that `kvstore.limits` forwar
 `pyproject.toml` lists its layers.
 """
 
-__version__ = "0.20.0"
+__version__ = "0.21.0"

@@ -33,6 +33,8 @@ RELEASE_0_18 = "12079e2"
 """0.18.0: level 13."""
 RELEASE_0_19 = "481d0ef"
 """0.19.0, the last version with level 13."""
+RELEASE_0_20 = "f38ace3"
+"""0.20.0: level 14."""
 
 
 def source_archive(commit: str) -> bytes:

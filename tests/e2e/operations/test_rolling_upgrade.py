@@ -48,6 +48,7 @@ from tests.support.releases import (
     RELEASE_0_17,
     RELEASE_0_18,
     RELEASE_0_19,
+    RELEASE_0_20,
     unpack_source,
 )
 from tests.support.steady import STEADY, eventually, wait_for
@@ -559,9 +560,10 @@ class MixedLoad:
         (RELEASE_0_17, 13),
         (RELEASE_0_18, 13),
         (RELEASE_0_19, 13),
+        (RELEASE_0_20, 14),
     ],
     indirect=["wheels"],
-    ids=["0.11.0", "0.12.0", "0.13.0", "0.14.0", "0.15.0", "0.16.0", "0.17.0", "0.18.0", "0.19.0"],
+    ids=["0.11.0", "0.12.0", "0.13.0", "0.14.0", "0.15.0", "0.16.0", "0.17.0", "0.18.0", "0.19.0", "0.20.0"],
 )
 @pytest.mark.parametrize("holds", [False, True], ids=["without a hold", "with a hold and back"])
 async def test_a_recent_release_is_upgraded_under_load(

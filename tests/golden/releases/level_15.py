@@ -3,6 +3,7 @@
 Each later version runs `observe` on the stored data, so it must keep sending the same requests.
 """
 
+import base64
 import time
 
 from tests.golden.releases.clients import LONG_S, HttpClient
@@ -30,7 +31,7 @@ def write(client: HttpClient, _port: int) -> None:
 
 def observe(client: HttpClient, _port: int) -> dict:
     """Return the revision at which `again` was deleted, and the times to live."""
-    while_deleted_ms = _records(client)["again"]["value"]
+    while_deleted_ms = int(base64.b64decode(_records(client)["again"]["value_base64"]))
     revision = client("GET", f"/v1/revision?at_ms={while_deleted_ms}")["revision"]
     return {"revision_while_deleted": revision, "hours_to_live": hours_to_live(client)}
 

@@ -36,7 +36,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from tests.golden.releases import level_9, level_10, level_11, level_12, level_13, level_14, level_15
-from tests.golden.releases.clients import LONG_S, PASSWORD, TIMEOUT_S, HttpClient, redis, redis_connection, wait_until
+from tests.golden.releases.clients import LONG_S, PASSWORD, TIMEOUT_S, HttpClient, redis, wait_until
 
 KEYS = "keys-of-tests"
 TEXT_CHARS_MAX = 120
@@ -554,11 +554,12 @@ class DataSetWriter:
         with ExitStack() as stack:
             (node,) = self.nodes(stack, "popped", 1, [f"--listen-redis=127.0.0.1:{port}"])
             redis(port, ["RPUSH queue job", f"EXPIRE queue {LONG_S}"])
-            # The pop stays unconfirmed for 5 s, unless its client sends more or closes the connection.
-            connection = stack.enter_context(redis_connection(port))
-            connection.sendall(b"LPOP queue\r\n")
-            if connection.recv(64) != b"$3\r\njob\r\n":
-                raise RuntimeError("nothing was popped")
+            # The pop stays unconfirmed while its reply waits behind one that does not fit the client's buffer.
+            connection = stack.enter_context(socket.socket())
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
+            connection.connect(("127.0.0.1", port))
+            connection.sendall(b"ECHO %b\r\nLPOP queue\r\n" % (b"x" * 10_000))
+            wait_until(lambda: redis(port, ["LLEN queue"])[0][1] == ":0\r\n", "nothing was popped")
             expected = {"now_ms": time.time_ns() // 1_000_000}
             names = self.copy_with_and_without_snapshot(node)
         for name in names:
