@@ -111,6 +111,19 @@ def test_history_after_a_compaction_says_how_far_it_reaches(page: MonitoredPage,
     tab.get_by_text(f"No change since revision {cut + 1:,}: older revisions are compacted.").wait_for()
 
 
+def test_watch_from_a_compacted_revision_says_what_is_missing(page: MonitoredPage, kv: Client) -> None:
+    cut = kv.put("gap", "dropped").revision
+    kv.compact(cut)
+    kv.put("gap", "kept", level="all")
+    tab = page.go("watch?key=gap")
+
+    field(tab, "From revision").fill("1")
+    button(tab, "Watch").click()
+
+    tab.get_by_role("log").get_by_text("kept").wait_for()
+    tab.get_by_text(f"Changes before revision {cut + 1:,} may be missing").wait_for()
+
+
 def test_interrupted_history_is_not_shown_as_complete(page: MonitoredPage, kv: Client) -> None:
     kv.put("interrupted", "1")
     tab = page.go("keys?key=interrupted")

@@ -23,6 +23,7 @@ export function mount(host, parameters) {
   const from = el("input", { inputmode: "numeric", pattern: "[0-9]*", placeholder: "now" });
   const state = el("p", { class: "state", role: "status" });
   const stalled = el("p", { class: "warn", role: "status" });
+  const gap = el("p", { class: "warn", role: "status" });
   const problems = el("div");
   const stopButton = el("button", { type: "button", onclick: stop }, "Stop");
   const list = el("div", { class: "events", tabindex: "0", role: "log", "aria-live": "off", "aria-label": "Changes" });
@@ -120,6 +121,7 @@ export function mount(host, parameters) {
         if (error.code === "compacted" && error.body.revision) {
           lastId = null;
           next = error.body.revision;
+          gap.textContent = `Changes before revision ${count(next)} may be missing: they are compacted.`;
         } else if (error.status === 401) {
           showState("Waiting for a login.");
           await new Promise((resolve) => retryLater(error, resolve));
@@ -148,6 +150,7 @@ export function mount(host, parameters) {
     stop();
     ring.length = first = total = shownTotal = 0;
     problems.replaceChildren();
+    gap.replaceChildren();
     list.scrollTop = 0;
     later();
     return run(from.value ? Number(from.value) : null);
@@ -165,6 +168,7 @@ export function mount(host, parameters) {
     ),
     state,
     stalled,
+    gap,
     problems,
     none,
     list,
