@@ -264,6 +264,7 @@ def test_unknown_outcome_of_a_process_with_a_name_is_no_fault(tmp_path):
         (":value 1", ":input 1", ":1: there is no :value, only .* :input"),
         (":value 2", ":output 2", ":4: there is no :value, only .* :output"),
         (":value 2", ":value 2 :value 1", ":4: a map has :value twice"),
+        (":index 1", ":index 0", ":2: :index is 0 after 0"),
         (":index 3", ":index 2", ":4: :index is 2 after 2: the lines must be in the order of events"),
     ],
 )

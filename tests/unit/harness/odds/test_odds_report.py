@@ -9,9 +9,10 @@ import pytest
 
 from kvcli.display import odds_result
 from kvcli.output import Mode
+from kvjepsen import limits
 from kvjepsen.odds import clusters, summary
 from kvjepsen.odds.page import render_page
-from kvjepsen.odds.plan import Layout, exhaustive_trials, plan_trials
+from kvjepsen.odds.plan import Layout, boundary_trials, exhaustive_trials, plan_trials
 from kvjepsen.odds.plots import render_svg
 from kvjepsen.odds.results import InFlightCount
 from kvjepsen.odds.tables import (
@@ -223,8 +224,16 @@ class TestAnswer:
         assert len(words) <= 200
         assert words.index("CONFIRMED:") < words.index("down/year") < words.index("documented")
 
-    def test_documented_formula_is_not_judged_without_a_lost_majority(self):
-        assert list(summary.documented_formula(result_of(observe([3])[:1], unreached=exhaustive_trials(3)))) == []
+    @pytest.mark.parametrize("failed", [1, 2])
+    def test_documented_formula_is_not_judged_from_one_side_of_the_majority(self, failed):
+        observations = [each for each in observe([3]) if len(each.trial.failed) == failed]
+
+        assert list(summary.documented_formula(result_of(observations, unreached=exhaustive_trials(3)))) == []
+
+    def test_untried_boundary_of_the_largest_size_is_mentioned(self):
+        document = result_of(observe([1]), unreached=boundary_trials(limits.ODDS_TRIAL_NODES_MAX))
+
+        assert "boundary is untried" in " ".join(summary.verdict(document))
 
 
 class TestReport:
