@@ -176,12 +176,12 @@ def test_every_write_has_a_sample():
 async def test_connection_closes_only_if_a_repetition_leaves_the_same_data(server, redis, monkeypatch, write, form):
     pipeline = form.format(write)
     with monkeypatch.context() as outage:
-        closes = (await remedy(redis, outage, pipeline)).endswith("close")
+        outcome = await remedy(redis, outage, pipeline)
     words = write.encode().split()
     repetition = find(words[0]).repetition_of(words)
-    if not closes:
+    if not outcome.endswith("close"):
         return
-    assert repetition is Repetition.SAME or (repetition is Repetition.OTHER_REPLY and pipeline != write)
+    assert repetition is Repetition.SAME or (repetition is Repetition.OTHER_REPLY and outcome == "wait, close")
 
     # The write is applied, but its reply goes to a connection that has ended.
     redis = await server.connect()
@@ -248,7 +248,7 @@ async def test_write_that_takes_data_for_good_gets_the_error(redis, monkeypatch,
         "HINCRBY h f 100",
         "RPUSH q b",
         "SADD s new",
-        "HSET h new 1",
+        "HSETNX h new 1",
         "LMOVE q working LEFT RIGHT",
         "HMSET h f 2; RPUSH q b",
         "PUBLISH news a; INCR n",
@@ -283,6 +283,7 @@ async def test_write_that_is_safe_to_repeat_closes_the_connection(redis, monkeyp
 @pytest.mark.parametrize(
     "pipelines",
     [
+        "HSET h new 1",  # the heartbeat of an RQ worker
         "MULTI; SADD s new; EXPIRE s 60; EXEC",
         "MULTI; ZREM z a; HDEL h f; EXEC",  # Celery acknowledges a job
         "MULTI; LLEN q; DEL q; EXEC",
@@ -294,7 +295,7 @@ async def test_write_that_is_safe_to_repeat_closes_the_connection(redis, monkeyp
         "WATCH job | EXISTS job | MULTI; PSETEX job 9000 a; ZADD z 1 job; EXEC",  # arq enqueues
     ],
 )
-async def test_transaction_whose_reply_a_repetition_would_change_waits_first(redis, monkeypatch, pipelines):
+async def test_write_of_a_worker_waits_before_it_closes_if_its_reply_would_change(redis, monkeypatch, pipelines):
     assert await remedy(redis, monkeypatch, pipelines) == "wait, close"
 
 
