@@ -58,6 +58,7 @@ async def test_msgpack_transaction_matches_json(node: HttpFixture) -> None:
         b'{"then": [{"op": "put", "key": "a", "value": "v"}, {"op": "delete_range", "prefix": "a"}]}',
         b'{"then": [{"op": "put", "key": "a", "value": "v"}, {"op": "get", "key": "a"}]}',
         b'{"then": [{"op": "range"}]}',
+        b'{"then": [{"op": "delete_range", "prefix": "a", "end": "ab"}]}',
         b'{"then": [{"op": "range", "prefix": "", "limit": -1}]}',
         b'{"then": [{"op": "txn", "then": [{"op": "txn"}]}]}',
         b'{"compare": [{"key": "a", "to": "text"}]}',

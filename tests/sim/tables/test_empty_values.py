@@ -95,6 +95,7 @@ def test_delete_needs_yes(store, bounds, keys, types):
     refused = store.run(line)
     assert (refused.exit_code, store.wiretap.requests) == (Exit.USAGE, [])
     assert "add --yes" in refused.messages
+    assert ("all keys" in refused.messages) == (keys == KEYS)
     assert store.run(f"{line} --dry-run").exit_code == Exit.OK
 
     assert store.run(f"{line} --yes").exit_code == Exit.OK

@@ -133,3 +133,5 @@ def drop_conflicting_fields(part: Any) -> None:
         if "prefix" in part or "prefix_base64" in part:
             for name in ("start", "end", "start_base64", "end_base64"):
                 part.pop(name, None)
+        if part.get("prefix") == "":  # the schema allows it, because only deletes and grants refuse it
+            part["prefix"] = "a"
