@@ -1,12 +1,16 @@
 """The web page of a cluster that requires a login."""
 
+import asyncio
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
 from kvcluster.supervisor import Cluster
-from kvstore.client import Client, Put
+from kvfleet.agent import access
+from kvstore.client import AsyncClient, Client, Put
+from tests.support.fleet.sample_rows import write_sample_rows
 from tests.support.steady import wait_for
 from tests.support.web_page import MonitoredPage, button, edit, pick, save_at_level_one, wait_for_value
 
@@ -234,3 +238,24 @@ def test_user_without_the_lease_permission_keeps_an_expiry(page: MonitoredPage, 
     wait_for_value(tab, "new")
 
     assert root_client.get("app/a").lease == lease
+
+
+@pytest.mark.long
+def test_a_deployer_sees_the_services(page: MonitoredPage, cluster: Cluster, root_client: Client) -> None:
+    async def grant() -> None:
+        async with AsyncClient(cluster.endpoints, user="root", password=PASSWORD, timeout_s=30.0) as root:
+            await access.grant(root, "app", ["shop"], password=None)
+
+    with ThreadPoolExecutor(1) as thread:  # the browser's driver runs a loop in this one
+        thread.submit(asyncio.run, grant()).result()
+    write_sample_rows(root_client)
+    root_client.put(b"app/a", b"1", level="all")
+
+    try:
+        tab = page.go()
+        log_in(tab, "app", PASSWORD)
+        tab.get_by_role("navigation").get_by_role("link", name="Services").click()
+        tab.get_by_role("link", name="api", exact=True).first.wait_for()
+        assert tab.get_by_role("alert").count() == 0
+    finally:
+        root_client.delete_range(prefix="fleet/")

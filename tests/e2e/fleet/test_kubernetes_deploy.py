@@ -11,9 +11,11 @@ import msgspec
 import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
-from kvfleet.deploy.releases import ServiceSpec
+from kvfleet.deploy.configuration import Configuration, Value
+from kvfleet.deploy.releases import DeploymentStrategy, Release, Service, ServiceSpec
 from kvfleet.kubernetes.kubectl import as_list
 from kvfleet.kubernetes.manifest import Workload, render_objects
+from kvstore.client import Client
 from tests.support.commands import environment
 from tests.support.pages import blocks
 from tests.support.programs.kubernetes import WAIT_S, ControlPlane, FakeKubelet, wait_for
@@ -30,7 +32,8 @@ DEPLOYMENT = "/apis/apps/v1/namespaces/shop/deployments/shop"
 def test_service_is_deployed_changed_rolled_back_and_removed(
     kv_cluster: ClusterFactory, kubernetes_bin: Path, tmp_path: Path
 ) -> None:
-    (node,) = kv_cluster(1, etcd=True).topology.nodes
+    store = kv_cluster(1, etcd=True)
+    (node,) = store.topology.nodes
     plane = ControlPlane(kubernetes_bin, tmp_path / "plane", [f"--etcd-servers=http://{node.etcd}"])
     (table,) = (block.text for block in blocks("docs/services/kubernetes.md") if block.language == "toml")
     file = tmp_path / "shop.toml"
@@ -39,7 +42,7 @@ def test_service_is_deployed_changed_rolled_back_and_removed(
     (tmp_path / "secrets.env").write_text("PASSWORD=first\n")
 
     def run(*command: str | Path, stdin: str = "") -> subprocess.CompletedProcess[str]:
-        env = environment() | plane.environment()
+        env = environment() | plane.environment() | {"KV_ENDPOINTS": store.endpoints[0]}
         return subprocess.run(
             command, input=stdin, env=env, cwd=tmp_path, capture_output=True, text=True, timeout=2 * WAIT_S, check=False
         )
@@ -91,6 +94,28 @@ def test_service_is_deployed_changed_rolled_back_and_removed(
         assert deploy("apply", "-f", "shop.toml")["status"] == "success"
         assert (names(AUTOSCALERS), names(POLICIES), names(INGRESSES)) == (["shop"], ["shop"], [])
         assert api.request_ok("GET", DEPLOYMENT)["spec"]["replicas"] == 2
+
+        # The store's release needs its secrets, which the last release here may have already.
+        with Client(store.endpoints, timeout_s=WAIT_S) as kv:
+            for secret, code in (("TOKEN", 2), ("PASSWORD", 0)):
+                spec = ServiceSpec(image="shop:3", single=True, strategy=DeploymentStrategy(min_ready_s=0))
+                kv.put("fleet/config/shop/1", msgspec.json.encode(Configuration(0, {secret: Value("", True)})))
+                kv.put("fleet/release/shop/1", msgspec.json.encode(Release(spec, 0, config=1)))
+                kv.put("fleet/service/shop", msgspec.json.encode(Service(release=1, replicas=1)))
+                deploy("apply", "shop", code=code)
+
+        # The successor of a `single` pod waits until that is gone. A finalizer keeps it, like a node that is cut off.
+        def conditions() -> str:
+            return str([pod["status"] for pod in api.request_ok("GET", f"{CORE_API_PATH}/pods")["items"]])
+
+        api.request_ok("PATCH", "/api/v1/nodes/node", {"metadata": {"labels": {"kubernetes.io/os": "linux"}}})
+        (pod_name,) = names(f"{CORE_API_PATH}/pods")
+        pod = f"{CORE_API_PATH}/pods/{pod_name}"
+        api.request_ok("PATCH", pod, {"metadata": {"finalizers": ["kv.example/hold"]}})
+        api.request_ok("DELETE", pod)
+        wait_for("a pod that is held back", lambda: "anti-affinity" in conditions())
+        api.request_ok("PATCH", pod, {"metadata": {"finalizers": None}})
+        wait_for("its start", lambda: "anti-affinity" not in conditions() and "Running" in conditions())
 
         deploy("remove", "shop")
         core_paths = [f"{CORE_API_PATH}/{kind}" for kind in ("pods", "services", "secrets")]

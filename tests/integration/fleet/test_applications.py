@@ -80,7 +80,7 @@ async def test_services_of_an_application_share_code_secrets_and_releases(
 
     await deployments.deploy_application(specs, project_code(tmp_path, "broken"))
     assert await final_status(deployments, "worker", 2) is FAILED
-    latest = (await deployments.history("worker"))[-1]
+    latest = await deployments.with_output((await deployments.history("worker"))[-1])
     assert latest.reason == "service shop: the release command on web ended with status 1"
     assert (latest.log, web.pids() | back.pids()) == (("no table for ***",), running)
 
