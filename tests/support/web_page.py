@@ -86,8 +86,8 @@ def edit(page: Any, text: str) -> None:
 
 
 def save_at_level_one(page: Any) -> None:
-    field(page, "Level").select_option("one")
     field(page, "Condition").select_option(label="Always")
+    field(page, "Level").select_option("one")
     button(page, "Save").click()
 
 
