@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from kvstore import write_failures
 from kvstore.errors import KvError
 from kvstore.model import commands
-from kvstore.model.commands import AtomicBatch, Op, Txn
+from kvstore.model.commands import AtomicBatch, LargeTxn, Op, Txn
 from kvstore.model.membership import majority
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
@@ -165,6 +165,6 @@ def took_effect(op: Op, result: OpResult) -> bool:
     op = commands.plain(op)
     if type(op) is AtomicBatch:
         return result.conditions_held
-    if type(op) is Txn:
+    if isinstance(op, Txn | LargeTxn):
         return result.conditions_held or bool(op.otherwise)
     return True

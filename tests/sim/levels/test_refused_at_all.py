@@ -6,9 +6,12 @@ from typing import Any
 import pytest
 
 from kvstore.errors import KvError, NotFound, PreconditionFailed
+from kvstore.model import transactions, txn_steps
 from kvstore.model.primitives import Level
 from kvstore.node.node import Node
+from kvstore.node.writes import awaited_writes
 from kvstore.testing import SimCluster
+from tests.support.store.sim_levels import leader_and_followers
 
 
 @pytest.mark.parametrize(
@@ -35,3 +38,15 @@ def test_refused_level_all_write_waits_for_no_voter(write: Callable[[Node], Any]
         cluster.run(cluster.call(leader, write))
     assert waited == []
     cluster.close()
+
+
+@pytest.mark.parametrize("build", [transactions.transaction, transactions.large_transaction])
+def test_failed_transaction_is_not_called_committed_when_a_voter_is_slow(cluster, build) -> None:
+    leader, follower, _ = leader_and_followers(cluster)
+    cluster.slow_disk(follower, 20.0, delay_s=5.0)
+    never = txn_steps.Comparison(transactions.TARGET_VERSION, b"absent", transactions.EQUAL, 7)
+    op = build([never], [txn_steps.Put(b"k", b"v", 0)], [])
+
+    sent = cluster.call(leader, lambda node: awaited_writes.transact(node, op, level=Level.ALL, timeout_s=2.0))
+
+    assert not cluster.run(sent).succeeded
