@@ -28,6 +28,8 @@ from kvstore.util.tasks import Tasks
 log = structlog.get_logger()
 
 _POLL_S: Final = 0.005
+# If a downtime is still unconfirmed after so long, an earlier leader has waited in vain, and has served clients since.
+_RECENT_DOWNTIME_MS_MAX: Final = 10_000
 
 
 class _DisksFull(Exception):
@@ -66,12 +68,16 @@ class ExpiryBarrier:
         self.closed = None
 
     def _may_have_overdue_keys(self) -> bool:
-        if self._clock.is_asking or self._clock.inherits_outage or self._is_downtime_unconfirmed():
+        if self._clock.is_asking or self._clock.inherits_outage:
+            return True
+
+        deadlines = self._state.machine.deadlines
+        now_ms = self._clock.now_ms()
+        if self._is_downtime_unconfirmed() and now_ms - deadlines.resumed_at_ms < _RECENT_DOWNTIME_MS_MAX:
             return True
 
         # Under load, expiry can lag without any outage. That backlog must not prolong a failover.
-        deadlines = self._state.machine.deadlines
-        overdue_ms = self._clock.now_ms() - limits.OUTAGE_MS_MIN
+        overdue_ms = now_ms - limits.OUTAGE_MS_MIN
         may_follow_outage = deadlines.downtime_pending or deadlines.clock_ms < overdue_ms
         return may_follow_outage and deadlines.find_earliest() < overdue_ms
 

@@ -6,7 +6,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from kvstore import limits
-from kvstore.errors import DeadlineExceeded, Overloaded, Unavailable
+from kvstore.errors import DeadlineExceeded, Overloaded, StorageFull, Unavailable
 from kvstore.model import commands
 from kvstore.model.features import CONFIRMED_DOWNTIME
 from kvstore.model.primitives import Level
@@ -304,6 +304,38 @@ def test_key_that_was_written_while_the_clocks_disagreed_loses_no_earlier_downti
     assert (is_seen(cluster, b"code"), is_seen(cluster, b"session")) == (False, True)
 
 
+def test_downtime_without_deadlines_is_not_charged_to_later_keys(new_cluster):
+    cluster = new_cluster()
+    restart_all(cluster, 10 * HOUR_MS, ("n1", "n2"), n1=-10 * HOUR_MS)
+    cluster.run_for(4.0)
+    leader = cluster.leader()
+    cluster.kill(leader)
+    cluster.start(leader)
+    cluster.run_for(4.0)
+    set_keys(cluster, HOUR_MS, b"session")
+
+    cluster.kill("n1")
+    cluster.kill("n2")
+    cluster.jump_clock("n1", 10 * HOUR_MS)
+    cluster.start_all()
+
+    assert is_seen(cluster, b"session")
+
+
+def test_clocks_that_go_on_disagreeing_delay_no_later_failover(new_cluster):
+    cluster = new_cluster()
+    set_keys(cluster, HOUR_MS, b"session")
+    restart_all(cluster, 1_000, ("n1", "n2"), n1=5_000)
+    cluster.run_for(13.0)
+    (follower,) = others(cluster.leader(), "n3")
+
+    call(cluster, lambda node: node.transfer_leader(follower, timeout_s=2.0))
+    began_s = cluster.time.now
+
+    assert is_seen(cluster, b"session", ("n1", "n2"))
+    assert cluster.time.now - began_s < 1
+
+
 def test_short_jump_of_all_clocks_after_a_restart_expires_nothing(new_cluster):
     cluster = new_cluster()
     set_keys(cluster, 2 * HOUR_MS, b"session")
@@ -366,6 +398,23 @@ def test_only_the_first_renewal_of_a_short_own_lease_is_logged(new_cluster):
     assert machine.applied_index == index + 1
 
 
+def test_first_renewal_names_full_disks_as_the_cause_of_its_refusal(new_cluster):
+    cluster = new_cluster(ALONE)
+    lease = put_with_own_lease(cluster, 60_000, b"holder")
+
+    def use_up_the_disk():
+        for number in range(3_000):
+            cluster.disks["n1"].fill()
+            call(
+                cluster, lambda node, key=b"%900d" % number: node.write(commands.delete_range(key, b"a"), timeout_s=1.0)
+            )
+
+    with pytest.raises(StorageFull):
+        use_up_the_disk()
+    with pytest.raises(StorageFull):
+        renew(cluster, lease)
+
+
 def test_unrenewed_lease_reports_its_time_without_the_downtime(new_cluster):
     cluster = new_cluster(ALONE)
     lease = put_with_own_lease(cluster, 30_000, b"code")
@@ -392,7 +441,7 @@ def test_renewal_at_the_last_moment_is_refused_or_kept(new_cluster):
 
 def test_failover_gives_an_unrenewed_lease_its_whole_time_again(new_cluster):
     cluster = new_cluster()
-    put_with_own_lease(cluster, 3_000, b"heartbeat")
+    lease = put_with_own_lease(cluster, 3_000, b"heartbeat")
     cluster.run_for(2.5)
 
     leader = cluster.leader()
@@ -400,3 +449,20 @@ def test_failover_gives_an_unrenewed_lease_its_whole_time_again(new_cluster):
     cluster.run_for(2.5)
 
     assert is_seen(cluster, b"heartbeat", others(leader))
+    assert running(cluster, cluster.leader()).machine.lease_remaining_ms(lease) == 3_000
+
+
+@pytest.mark.parametrize("ttl_ms", [1_000, 3_000], ids=["short", "long"])
+def test_unrenewed_lease_does_not_outlast_a_long_outage_that_one_node_survives(new_cluster, monkeypatch, ttl_ms):
+    monkeypatch.setattr(limits, "LONG_LEASE_MS", 2_000)
+    cluster = new_cluster()
+    leader, _, other = leader_and_followers(cluster)
+    put_with_own_lease(cluster, ttl_ms, b"code")
+    cluster.run_for(0.5)
+
+    cluster.kill(leader)
+    cluster.kill(other)
+    cluster.run_for(8.0)
+    cluster.start_all()
+
+    assert not is_seen(cluster, b"code")

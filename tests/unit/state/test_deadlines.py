@@ -277,6 +277,15 @@ def test_keys_and_unrenewed_leases_share_the_bound_of_an_expiry():
     assert (len(machine.leases), len(machine.deadlines), machine.data_bytes) == (0, 0, 0)
 
 
+def test_without_a_downtime_an_unrenewed_lease_ends_a_minute_late_at_most():
+    machine = new_machine()
+    apply(machine, commands.put(b"renewed", b"v", ttl_ms=5_000), commands.put(b"k", b"v", ttl_ms=5_000), clock_ms=0)
+    apply(machine, commands.checkpoint(1, [(machine.get(b"renewed").lease, 5_000)]), clock_ms=0)
+
+    assert [expire_due(machine, clock_ms) for clock_ms in (65_000, 65_001, HOUR_MS)] == [0, 1, 0]
+    assert machine.get(b"k") is None
+
+
 def test_below_level_15_downtime_is_deducted_after_ten_minutes_and_only_from_older_ttls():
     machine = new_machine(CONFIRMED_DOWNTIME - 1)
     delay = DOWNTIME_CREDIT_DELAY_MS
