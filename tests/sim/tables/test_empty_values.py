@@ -105,14 +105,14 @@ def test_delete_needs_yes(store, bounds, keys, types):
 @pytest.mark.parametrize(("bounds", "shown"), [row[::2] for row in RANGES])
 def test_grant_needs_yes_and_is_revoked_by_the_same_words(store, bounds, shown):
     before = store.run("kv role show r")
-    refused = store.run(f"kv role grant r write {bounds}")
+    refused = store.run(f"kv role grant r read {bounds}")
     assert (refused.exit_code, store.wiretap.requests) == (Exit.USAGE, [])
     assert "add --yes" in refused.messages
 
-    assert store.run(f"kv role grant r write {bounds} --yes").exit_code == Exit.OK
-    assert re.search(f"write +{shown}", store.run("kv role show r").output)
+    assert store.run(f"kv role grant r read {bounds} --yes").exit_code == Exit.OK
+    assert re.search(f"read +{shown}", store.run("kv role show r").output)
 
-    assert store.run(f"kv role revoke r write {bounds}").exit_code == Exit.OK
+    assert store.run(f"kv role revoke r read {bounds}").exit_code == Exit.OK
     assert store.run("kv role show r") == before
 
 

@@ -16,9 +16,10 @@ from tests.support.table_store import PASSWORD, TableStore
     ids=["refused", "key is left"],
 )
 def test_delete_of_a_range_reports_what_is_left(second_batch, exit_code, message):
-    with TableStore() as store, patch.object(AsyncClient, "delete_keys", side_effect=[(2, 3), second_batch]):
-        finished = store.run("kv delete --prefix k/ --all-types")
+    with TableStore() as store, patch.object(AsyncClient, "delete_keys", side_effect=[(2, 3), second_batch]) as delete:
+        finished = store.run("kv delete --prefix k/ --all-types --level all")
 
+    assert [batch.kwargs["level"] for batch in delete.call_args_list] == ["all", "all"]
     assert finished.exit_code == exit_code
     assert message in finished.messages
     assert "retried" not in finished.messages
