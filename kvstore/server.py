@@ -315,16 +315,15 @@ class Server:
         """Enables auth unless the cluster has it already. Stops the node rather than lock root out."""
         config = self._config
         try:
-            await first_start.enable_auth(
-                authenticator,
-                lambda: self._node.engine.leads,
-                password,
-                config.initial_users,
-                config.check_root_can_log_in,
-            )
+            config.check_root_can_log_in()
         except ConfigError as error:
-            log.error("cannot_start", error=str(error))
-            self._stop(error.exit_code)
+            # A follower stops too, so that a rolling restart ends at its first node.
+            if await first_start.cluster_awaits_auth(authenticator):
+                log.error("cannot_start", error=str(error))
+                self._stop(error.exit_code)
+            return
+
+        await first_start.enable_auth(authenticator, lambda: self._node.engine.leads, password, config.initial_users)
 
     def _start_certificate_reloads(self, tls: CertificateReloader) -> None:
         monitoring.publish_tls(self._metrics, tls)

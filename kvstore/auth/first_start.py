@@ -46,37 +46,37 @@ def read_root_password(path: str) -> str | None:
     return password
 
 
-async def enable_auth(
-    gate: Authenticator,
-    leads: Callable[[], bool],
-    password: str | None,
-    users: Sequence[str],
-    check_other_login: Callable[[], None] = lambda: None,
-) -> None:
-    """Returns once auth has been enabled, by this node or another. `password` is root's; `users` are created first.
+async def cluster_awaits_auth(gate: Authenticator) -> bool:
+    """Whether auth has never been enabled. A node that is catching up cannot tell, so this waits for a leader."""
+    while awaits_auth(gate.store.auth):
+        try:
+            return awaits_auth(await gate.store.view(queries.users_and_roles(), timeout_s=_TIMEOUT_S))
+        except KvError:
+            await asyncio.sleep(_RETRY_S)
+    return False
 
-    `check_other_login` is called if root would be left without a known password. What it raises keeps auth off.
-    """
+
+async def enable_auth(
+    gate: Authenticator, leads: Callable[[], bool], password: str | None, users: Sequence[str]
+) -> None:
+    """Returns once auth has been enabled, by this node or another. `password` is root's; `users` are created first."""
     while awaits_auth(gate.store.auth):
         try:
             if leads():
-                await _enable(gate, password, users, check_other_login)
+                await _enable(gate, password, users)
         except KvError as error:
             log.warning("auth_not_enabled_yet", error=str(error))
             await asyncio.sleep(_RETRY_S)
         await asyncio.sleep(_POLL_S)
 
 
-async def _enable(
-    gate: Authenticator, password: str | None, users: Sequence[str], check_other_login: Callable[[], None]
-) -> None:
+async def _enable(gate: Authenticator, password: str | None, users: Sequence[str]) -> None:
     store = gate.store
     auth = await store.view(queries.users_and_roles(), timeout_s=_TIMEOUT_S)
     if not awaits_auth(auth):
         return
 
     if password is None and not (ROOT in auth.users and auth.users[ROOT].password):
-        check_other_login()
         password = secrets.token_urlsafe()  # root must have one; it logs in by certificate, and can set another
     for user in sorted(set(users) - auth.users.keys()):
         await store.write(commands.auth(USER_ADD, user, b""), timeout_s=_TIMEOUT_S)

@@ -142,7 +142,7 @@ class ServerConfig:
 
     def check_root_can_log_in(self) -> None:
         """Raises ConfigError if `auth_required` would enable auth with no way in for root. It matters only to a cluster
-        in which root has no password yet.
+        in which auth has never been enabled.
         """
         accepts_certificates = self.tls and self.tls_client_auth != "none"
         if self.auth_required and not self.root_password_file and not accepts_certificates:

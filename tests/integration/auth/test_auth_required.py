@@ -117,7 +117,10 @@ async def test_new_cluster_does_not_lock_root_out(start: Start, tmp_path: Path) 
 
 
 async def test_existing_cluster_without_auth_stops_rather_than_lock_root_out(start: Start) -> None:
-    await (await start("n1", **WITHOUT_AUTH)).close()
+    server = await start("n1", **WITHOUT_AUTH)
+    async with client_of(server) as anonymous:  # as after a restore with --without-auth
+        await anonymous.add_user("root", password="long forgotten")
+    await server.close()
 
     server = await start("n1", root_password_file="")
     assert await asyncio.wait_for(server.until_stopped(), PATIENCE_S) == ConfigError.exit_code
@@ -125,6 +128,25 @@ async def test_existing_cluster_without_auth_stops_rather_than_lock_root_out(sta
 
     async with client_of(await start("n1"), user="root", password=PASSWORD) as root:
         await root.put("k", "v")
+
+
+async def test_first_node_of_a_rolling_restart_stops_if_root_could_not_log_in(start: Start) -> None:
+    peers = {name: f"127.0.0.1:{port}" for name, port in zip(("n1", "n2", "n3"), free_ports(3), strict=True)}
+
+    def member(name: str, **settings: object) -> Awaitable[Server]:
+        return start(name, listen_peer=peers[name], peers=[f"{n}={a}" for n, a in peers.items()], **settings)
+
+    servers = [await member(name, **WITHOUT_AUTH) for name in peers]
+    for server in servers:
+        async with client_of(server) as anonymous:
+            await anonymous.put("k", "v", level="all")
+    await servers[0].close()
+    async with client_of(servers[1]) as anonymous:
+        await anonymous.put("k", "under another leader")
+
+    follower = await member("n1", root_password_file="", leader_priority=0)
+
+    assert await asyncio.wait_for(follower.until_stopped(), PATIENCE_S) == ConfigError.exit_code
 
 
 def test_serve_refuses_tls_alone_on_the_network_before_it_creates_anything(tmp_path: Path, capfd) -> None:
