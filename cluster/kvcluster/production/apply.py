@@ -578,8 +578,8 @@ class _Run:
         if self._directory.view(wait_s=limits.MAJORITY_WAIT_S) is None:
             raise InstallError(
                 f"the hosts match {self._directory.path}, but no node answers this machine at port "
-                f"{self._directory.plan.ports['http']}, so the cluster could not be checked. Open that port to this "
-                "machine, and repeat this command",
+                f"{self._directory.plan.ports['http']}, so the cluster could not be checked. That port must be open "
+                "to this machine, and the nodes must accept root's certificate; 'kv status' shows the cause",
                 exit_code=3,
             )
 

@@ -18,13 +18,22 @@ from tests.support.programs.production_site import (
 from tests.support.steady import wait_for
 
 
+@pytest.mark.parametrize("page", ["lost-disk", "majority-lost"])
+def test_no_pasted_block_overrides_a_refusal_of_apply(page: str) -> None:
+    for block in commands(f"runbooks/{page}"):
+        assert block.count(APPLY) <= 1
+
+
 def run_and_give_up_lost_hosts(hosts: Site, block: str) -> None:
-    """Run a block whose first `apply` misses the host of a former member, and whose second gives it up."""
-    change, apply, give_up, _doctor = block.splitlines()
+    """Run a block whose `apply` misses the host of a former member, and then give that host up."""
+    change, apply, _doctor = block.splitlines()
     hosts.run(change)
-    assert "gone for good" in hosts.type_with_interruptions(apply, code=3)[-1]
-    hosts.run(give_up)
+    assert "the members are ready" in hosts.type_with_interruptions(apply, code=3)[-1]
     wait_until_healthy(hosts)
+
+    *_, give_up = commands("runbooks/lost-disk")
+    assert "restart" not in hosts.run(give_up)
+    hosts.run(APPLY)
 
 
 def add_and_remove_member(hosts: Site) -> None:
@@ -44,7 +53,7 @@ def add_and_remove_member(hosts: Site) -> None:
 
 
 def replace_disk_and_host(hosts: Site) -> None:
-    same_host, other_host = commands("runbooks/lost-disk")
+    same_host, other_host, _ = commands("runbooks/lost-disk")
     stop(hosts, "kv2")
     hosts.hosts["kv2"].shell("rm -r /var/lib/kvstore/kv2")
     wait_for(lambda: "2 of 3 voters reachable" in hosts.type(DOCTOR_COMMAND, code=None)[0])
