@@ -224,8 +224,11 @@ class Roster:
     def advise_on_missing_data(self, error: BaseException, name: str, change: Change) -> None:
         """Add the advice for a `lost` node: to put its data back, or else to force the `change`."""
         stop = f"stop {name}, " if self.conditions[name] == "running" else ""
+        data_dir = self.topology.data_dir(name)
+        # A start without data makes a new directory, and `mv` would put the old one inside it.
+        place = f"in place of the new {data_dir}" if data_dir.exists() else f"as {data_dir}"
         start = cluster_command(self.topology.directory, "up", name)
-        advise(error, f"if its data was only moved, {stop}put it back as {self.topology.data_dir(name)}; then: {start}")
+        advise(error, f"if its data was only moved, {stop}put it back {place}; then: {start}")
 
         forced = cluster_command(self.topology.directory, change, name, "--force")
         advise(error, f"otherwise, give up any writes at level one that only {name} held", forced)

@@ -165,6 +165,11 @@ def test_node_whose_data_was_moved_keeps_its_writes(start, tmp_path):
         assert f"put it back as {data_dir}; then: kv cluster up n3" in shell.stderr
         assert f"kv cluster {command} --force" in shell.stderr
 
+    shell.run("up n3", code=4)
+    assert f"stop n3, put it back in place of the new {data_dir}; then" in shell.stderr
+    shell.run("down n3")
+    shutil.rmtree(data_dir)
+
     (tmp_path / "aside").rename(data_dir)
     shell.run("up n3")
     with shell.client() as client:
