@@ -156,7 +156,8 @@ async def get_keys(services: Services, request: Request, raw_key: str, query: st
     deadline = _deadline(params)
     keys_max = 1 if _KEY.name in params else limit
     cost_items = keys_max + 1  # so that a request that only counts is charged, too
-    page, next_start, counts, own_leases = await _view(services, read, cost_items, level, deadline)
+    listing = await _view(services, read, cost_items, level, deadline)
+    page, next_start, counts, own_leases = listing
     page = await _with_remaining_time(services, page, level, deadline)
 
     bodies = [ListedKeyBody(**info_json(info), own_lease=info.lease in own_leases) for info in page]
