@@ -21,6 +21,18 @@ FILE_ENV: Final = "KV_CONFIG"
 # An unknown name that is at least this similar to a known one (`difflib`) counts as a misspelling.
 _VARIABLE_ALIKE: Final = 0.9
 _TABLE_ALIKE: Final = 0.85
+# Protections that are off by default, each with the settings that can switch it on.
+_PROTECTIONS: Final = (
+    ("encryption_key_file", "encryption_key_command"),
+    ("tls_cert",),
+    ("tls_client_ca",),
+    ("tls_client_auth",),
+    ("auth_required",),
+    ("metrics_private",),
+    ("allowed_hosts",),
+    ("audit_log",),
+    ("backup_dir",),
+)
 
 
 class ConfigError(LocalError):
@@ -289,13 +301,27 @@ def load(
 
     `flags` maps setting names to what was given on the command line: text or numbers, a sequence of text for `peers`,
     a bool for a switch; None and () mean "not given". `env` is os.environ or the like; an empty variable counts as
-    absent. `path` is a TOML file with a [serve] table; without it the variable KV_CONFIG names one, and without that
-    there is none. Raises ConfigError.
+    absent, unless that leaves a protection off. `path` is a TOML file with a [serve] table; without it the variable
+    KV_CONFIG names one, and without that there is none. Raises ConfigError.
     """
     _check_variables(env or {})
     values = load_some([setting.name for setting in SETTINGS], flags, env, path)
+    _check_empty_protections(values, env or {})
     values.update(_split_own_entry(values))
     return ServerConfig(**values)
+
+
+def _check_empty_protections(values: Mapping[str, Any], env: Mapping[str, str]) -> None:
+    """Raises ConfigError if a protection is off while its variable is empty, as KV_TLS_CERT=$UNSET leaves it."""
+    for names in _PROTECTIONS:
+        settings = [setting for setting in SETTINGS if setting.name in names]
+        is_off = all(values[setting.name] == setting.parse(setting.default) for setting in settings)
+        for setting in settings:
+            if is_off and env.get(setting.env) == "":
+                raise ConfigError(
+                    f"{setting.env}: is empty, so the node would run without {setting.name}. Give it a value; or, if "
+                    "that is meant, unset it"
+                )
 
 
 def _split_own_entry(values: Mapping[str, Any]) -> dict[str, Any]:

@@ -11,7 +11,8 @@ _PAGE = """\
 
 Every setting of `kv serve` can be given as a flag, as an environment variable, or in a TOML file under `[serve]`,
 where its key is its name. The flag wins over the variable, the variable over the file, the file over the default; an
-empty variable counts as absent. The file is named by `--config FILE` or `{file_env}`. A setting that cannot be used
+empty variable counts as absent, but is refused if that leaves a protection off, such as encryption, TLS, auth or
+backups. The file is named by `--config FILE` or `{file_env}`. A setting that cannot be used
 ends `kv serve` with exit code 2 and a message that says which, where it was given and what is expected.
 
 Sizes may be written with `KiB`, `MiB` or `GiB`. Addresses are `HOST:PORT`, or `[::1]:PORT` for IPv6. Node names are 1

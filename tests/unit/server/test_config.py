@@ -75,6 +75,22 @@ def test_an_empty_variable_counts_as_absent():
     assert load(env={"KV_NAME": "", "KV_CONFIG": ""}).name == "n1"
 
 
+@pytest.mark.parametrize(
+    "variable",
+    ["KV_ENCRYPTION_KEY_FILE", "KV_ENCRYPTION_KEY_COMMAND", "KV_TLS_CERT", "KV_TLS_CLIENT_CA", "KV_TLS_CLIENT_AUTH",
+     "KV_AUTH_REQUIRED", "KV_METRICS_PRIVATE", "KV_ALLOWED_HOSTS", "KV_AUDIT_LOG", "KV_BACKUP_DIR"],
+)  # fmt: skip
+def test_empty_variable_that_leaves_a_protection_off_is_refused(variable):
+    with pytest.raises(ConfigError, match=f"^{variable}: is empty.*unset it"):
+        load(env={variable: ""})
+
+
+def test_variable_may_be_empty_if_its_protection_is_on_anyway(file):
+    assert load(env={"KV_ENCRYPTION_KEY_FILE": "", "KV_ENCRYPTION_KEY_COMMAND": "cat keys"}).encryption_key_command
+    assert load({"auth_required": True}, {"KV_AUTH_REQUIRED": ""}).auth_required
+    assert load({}, {"KV_AUDIT_LOG": ""}, file('[serve]\naudit_log = "audit"\n')).audit_log
+
+
 def test_the_variable_kv_config_names_the_file_and_the_flag_overrules_it(file, tmp_path):
     other = tmp_path / "other.toml"
     other.write_text('[serve]\nname = "other"\n')
