@@ -94,11 +94,11 @@ def expected_revision(name: str, revision: int | None) -> int | None:
 
 
 def refuse_empty_bounds(**bounds: Data | None) -> None:
-    """Raises InvalidArgument if a bound of a delete is empty, as an unset variable is: it would widen the range."""
+    """Raises InvalidArgument if a bound of a delete or a grant is empty, as an unset variable is."""
     for name, bound in bounds.items():
         if maybe_bytes(name, bound) == b"":
             remedy = "For no upper bound, omit it" if name == "end" else 'To begin at the first key, pass start="\\0"'
-            raise InvalidArgument(f"'{name}' is empty, so nothing was deleted. {remedy}.")
+            raise InvalidArgument(f"'{name}' is empty, so nothing was changed. {remedy}.")
 
 
 def lease_number(name: str, lease: int | HasId) -> int:

@@ -3,7 +3,7 @@
 import json
 import math
 from collections.abc import Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any, Final, Protocol
 from urllib.parse import quote
 
@@ -12,7 +12,7 @@ from kvstore.client._calls.base import JSON, Calls, query
 from kvstore.client._retry.attempt import LOGIN_PATH, Attempt
 from kvstore.client._retry.calls import StreamCall
 from kvstore.client._retry.spans import span
-from kvstore.client.arguments import Duration, LevelName, seconds
+from kvstore.client.arguments import Duration, LevelName, refuse_empty_bounds, seconds
 from kvstore.client.data import Data
 from kvstore.client.results import JobQueues, decode_json, foreign, parse_cluster, text_json
 from kvstore.client.transport import Broken, Request, Stream
@@ -130,7 +130,15 @@ class AuthCalls(Calls):
         but excluding `end`. An empty prefix or bound is refused: all keys are `start="\\0"`.
         """
         body = _permission(verbs, key=key, prefix=prefix, start=start, end=end)
-        return await self._change_auth("POST", f"/v1/auth/roles/{quote(role, safe='')}/grant", body, timeout_s)
+        refuse_empty_bounds(prefix=prefix, start=start, end=end)
+        path = f"/v1/auth/roles/{quote(role, safe='')}/grant"
+
+        if start in ("\0", b"\0") and end is None:
+            # A node up to 0.20 would store this start as given, which covers no read of the empty prefix. It takes
+            # that prefix for all keys, while later nodes refuse it.
+            with suppress(BadRequest):
+                return await self._change_auth("POST", path, _permission(verbs, prefix=""), timeout_s)
+        return await self._change_auth("POST", path, body, timeout_s)
 
     async def revoke_permission(
         self,

@@ -100,7 +100,7 @@ def test_empty_bound_deletes_nothing_and_the_advice_deletes_all_keys(kv_store, n
         kv.put(key, "v")
 
     for bounds in ({"prefix": ""}, {"prefix": b""}, {"start": "", "end": "z"}, {"start": ""}):
-        with pytest.raises(BadRequest, match=r'is empty, so nothing was deleted.*start="\\0"'):
+        with pytest.raises(BadRequest, match=r'is empty, so nothing was changed.*start="\\0"'):
             RANGE_DELETES[name](kv, bounds)
     with pytest.raises(BadRequest, match=r"'end' is empty.*omit it"):
         RANGE_DELETES[name](kv, {"start": "a", "end": ""})
