@@ -307,3 +307,20 @@ async def test_a_pop_before_quit_is_final(either):
 
     await eventually(lambda: not server.handouts)
     assert server.store.machine.collections.get(b"q") is None
+
+
+@needs_linux
+async def test_a_reset_after_the_reply_is_noticed_while_the_node_does_not_read(server, redis, monkeypatch):
+    monkeypatch.setattr(limits, "HANDOUT_HOLD_MS", 3_600_000)
+    worker = await server.blocked("BLPOP q 0")
+    connection = server.server_side(worker)
+    connection._transport.pause_reading()
+    drop_incoming_packets(worker.writer)  # so that no acknowledgement settles it
+    await redis("RPUSH q a")
+    await eventually(lambda: connection._deliveries.sent and not connection._output.unsent_bytes)
+
+    reset(worker)
+
+    await eventually(lambda: not server.handouts)
+    assert await redis("EXISTS q") == 0
+    connection._transport.resume_reading()

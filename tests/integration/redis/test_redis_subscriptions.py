@@ -137,3 +137,19 @@ async def test_expiry_is_reported_although_its_entry_writes_the_key_again(node: 
     store.apply(commands.delete(b"k"))
 
     assert [(await conn.read())[2] for _ in range(3)] == [b"expired", b"set", b"del"]
+
+
+async def test_expiries_are_remembered_within_a_bound_and_only_for_subscribers(node, monkeypatch) -> None:
+    def expire_a_key():
+        lease = node.store.apply(commands.grant(60_000)).revision
+        node.store.apply(commands.put(b"k", b"v", lease=lease))
+        node.store.apply(commands.expire(TERM, [lease]))
+        return node.store.revision
+
+    monkeypatch.setattr("kvstore.redis.expiries._REVISIONS_MAX", 2)
+    expiries = node.server._services.expiries
+    with expiries.recording():
+        revisions = [expire_a_key() for _ in range(3)]
+    revisions.append(expire_a_key())
+
+    assert [revision in expiries for revision in revisions] == [False, True, True, False]

@@ -395,3 +395,30 @@ async def test_node_that_stops_does_not_wait_for_an_outcome(server, redis, outag
 async def test_write_that_was_never_sent_does_not_wait(redis, outage):
     outage.attempts = 1
     assert (await redis.pipeline("WATCH other; MULTI; RPUSH q c; EXEC"))[-1] == "-LOADING NOQUORUM no majority"
+
+
+async def test_overloaded_node_refuses_a_first_attempt_at_once(redis, outage, monkeypatch):
+    monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 3_600.0)
+    outage.attempts = 1
+    outage.refusal = Overloaded("busy")
+    assert await redis("RPUSH q c") == "-LOADING OVERLOADED busy"
+
+
+async def test_next_pipeline_has_a_wait_of_its_own(redis, outage, monkeypatch):
+    with monkeypatch.context() as impatient:
+        impatient.setattr(limits, "REDIS_OUTAGE_WAIT_S_MAX", 0.0)
+        assert await redis("PUBLISH news a") == "-UNKNOWNOUTCOME why"
+
+    outage.attempts = 0
+    await begin_waiting(redis, outage)
+
+
+async def test_write_whose_client_has_half_closed_still_learns_its_outcome(redis, outage):
+    await begin_waiting(redis, outage)
+    redis.writer.write_eof()
+    attempts = outage.attempts
+    await eventually(lambda: outage.attempts > attempts + 5)
+
+    outage.refusal = None
+
+    assert await redis.read() == [4]
