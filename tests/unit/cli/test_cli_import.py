@@ -13,7 +13,8 @@ from kvcli.exit_codes import Exit
 from kvcli.transfer import importer as importer_module
 from kvcli.transfer.data_files import Item, Problem
 from kvcli.transfer.importer import Importer, Summary
-from kvcli.transfer.read_ahead import _validate
+from kvcli.transfer.read_ahead import HasErrors, _validate, read_ahead
+from kvcli.transfer.transaction import Transaction
 from kvstore import limits
 from kvstore.client import Put, WriteResult
 from kvstore.errors import (
@@ -283,3 +284,26 @@ async def test_validation_yields_to_the_event_loop_once_per_thousand_keys() -> N
     with mock.patch("kvcli.transfer.read_ahead.asyncio", sleep=mock.AsyncMock()) as patched:
         assert await _validate(keys()) == (2_500, [])
     assert patched.sleep.await_count == 2
+
+
+async def test_transaction_whose_outcome_stays_unknown_is_not_sent_under_another_name() -> None:
+    client = mock.Mock(retries=0, txn=mock.AsyncMock(side_effect=[ConnectionLost("reset")]))
+    importer = Importer(client, level="quorum", in_flight=8, give_up_s=60.0, progress=Progress("imported"))
+
+    summary = await importer.run_at_once(Transaction(items(3), skipped=[]))
+
+    assert (client.txn.await_count, summary.exit_code, summary.keys, summary.unknown) == (1, Exit.UNKNOWN, 0, 3)
+
+
+async def test_skipped_records_do_not_count_against_a_transaction() -> None:
+    skipped = [Problem("f:1", "it had a lease", by_rule=True)] * 2_000
+    assert (await read_ahead(lambda: source(*skipped, *items(1)), can_be_read_twice=False)).whole
+
+
+async def test_long_pipe_of_errors_is_refused_before_its_end() -> None:
+    errors = source(*[Problem("f:1", "not JSON", by_rule=False)] * 2_000)
+
+    with pytest.raises(HasErrors):
+        await read_ahead(lambda: errors, can_be_read_twice=False)
+
+    assert [error async for error in errors]
