@@ -89,7 +89,11 @@ async def test_follower_resumes_only_where_nothing_can_be_missing(client: AsyncC
     with pytest.raises(Compacted):
         await anext(client.follow("s", after=ids[0]))
     assert (await anext(client.follow("s", after=ids[2]))).text("n") == "4"
-    assert (await anext(client.follow("s", after="0"))).text("n") == "3"
+
+    follower = aiter(client.follow("s", after="0"))
+    assert [(await anext(follower)).text("n") for _ in range(2)] == ["3", "4"]
+    await publish_numbers(client, 5)
+    assert (await anext(follower)).text("n") == "5"
 
 
 async def test_follower_at_the_end_of_an_expired_stream_has_missed_nothing(

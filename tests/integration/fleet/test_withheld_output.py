@@ -116,3 +116,11 @@ async def test_plain_settings_withhold_nothing(deployments):
 
     assert "refused b of a:b" in failed.log
     assert await deployments.with_output(failed) == failed
+
+
+async def test_a_secret_that_contains_another_is_masked_whole(deployments):
+    await deployments.configure("shop", {"USER": Value("shop:password", encrypted=True)})
+
+    failed = await fail(deployments, command="echo $URL; exit 3", check=NEVER_HEALTHY)
+
+    assert "***" in (await deployments.with_output(failed)).log
