@@ -10,7 +10,7 @@ from kvstore.redis.commands.info import SECTIONS, eviction_policy, info
 from kvstore.redis.commands.rows import NO_KEYS
 from kvstore.redis.patterns import Glob
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_large, wrong_number
-from kvstore.redis.wire.replies import Reply, Simple, Text
+from kvstore.redis.wire.replies import OK, Reply, Simple, Text
 from kvstore.util.clock import Clock
 
 
@@ -111,9 +111,16 @@ def _docs(row: Command) -> Reply:
 # -- CONFIG
 
 
+def _asks_for_sent_events(setting: bytes, classes: bytes) -> bool:
+    """Whether CONFIG SET would only turn on keyspace notifications that are always sent, at least for strings."""
+    return upper(setting) == "NOTIFY-KEYSPACE-EVENTS" and bool(classes) and set(classes) <= set(b"KEg$x")
+
+
 def config(client: Client, arguments: list[bytes]) -> Reply:
-    """CONFIG GET pattern..."""
+    """CONFIG GET pattern... | SET notify-keyspace-events classes"""
     name = upper(arguments[1])
+    if name == "SET" and len(arguments) == 4 and _asks_for_sent_events(*arguments[2:]):
+        return OK  # Spring Session adds `g` for the `del` of its strings, and does not start after an error
     if name != "GET":
         raise CommandError(
             f"CONFIG {name} is not supported: settings are given to kv serve (docs/reference/configuration.md)"
@@ -179,7 +186,8 @@ COMMANDS: Final = (
         "server",
         "2.0.0",
         "GET: a few values, as they are here.",
-        "SET is refused: see configuration.md.",
+        "SET is refused: see configuration.md. Only `notify-keyspace-events` with letters of `KEg$x` is accepted, and "
+        "changes nothing.",
         local=config,
         needs="known",
     ),

@@ -199,3 +199,15 @@ def test_keyspace_channel_tells_an_expiry_from_a_delete(store, cache):
 
 def test_config_claims_only_the_class_of_events_that_is_sent_for_every_type(cache):
     assert cache.config_get("notify-keyspace-events") == {"notify-keyspace-events": "Ex"}
+
+
+@pytest.mark.parametrize("classes", ["Exg", "KE$", "x"])  # Spring Session asks for the first, or does not start
+def test_library_may_ask_for_the_notifications_that_are_always_on(cache, classes):
+    assert cache.config_set("Notify-Keyspace-Events", classes)
+    assert cache.config_get("notify-keyspace-events") == {"notify-keyspace-events": "Ex"}
+
+
+@pytest.mark.parametrize("rest", [["KEA"], ["Eh"], [""], [], ["Ex", "maxmemory", "1"]], ids=str)
+def test_config_set_refuses_any_change(cache, rest):
+    with pytest.raises(ResponseError, match="CONFIG SET is not supported"):
+        cache.execute_command("CONFIG", "SET", "notify-keyspace-events", *rest)
