@@ -269,7 +269,7 @@ def check_flush(client: Client, command: Command, database: int) -> None:
     refused = "FLUSHALL" if command.name == "FLUSHALL" else "FLUSHDB in database 0"
     raise CommandError(
         f"{refused} would also delete the keys of kv, HTTP and etcd clients: use database 1 (redis://HOST/1) and "
-        "FLUSHDB, or start the nodes with --redis-flush-all true if only Redis clients use this store"
+        "FLUSHDB, or start the nodes with --redis-flush-all if only Redis clients use this store"
     )
 
 

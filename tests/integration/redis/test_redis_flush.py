@@ -5,6 +5,7 @@ import re
 import pytest
 from redis import Redis, ResponseError
 
+from kvcli.commands.serve import serve
 from kvstore.model.commands import Put
 from tests.support.servers.redis_server import TextRedisFixture
 
@@ -57,6 +58,12 @@ def test_store_for_the_tests_of_applications_can_be_flushed(kv_store):
         assert [cache.set("k", 1), cache.flushall(), cache.dbsize()] == [True, True, 0]
 
 
+async def test_kv_serve_accepts_the_arguments_that_the_refusal_names(redis):
+    arguments = re.search(r"start the nodes with (.+) if ", await redis("FLUSHALL"))[1].split()
+    parsed = serve.make_context("serve", arguments)
+    assert (parsed.params["redis_flush_all"], parsed.args) == (True, [])
+
+
 @pytest.mark.long
 def test_node_allows_the_flush_with_the_setting_that_its_refusal_names(kv_cluster):
     def flush(cluster):
@@ -67,6 +74,6 @@ def test_node_allows_the_flush_with_the_setting_that_its_refusal_names(kv_cluste
     with pytest.raises(ResponseError) as refused:
         flush(kv_cluster(1, redis=True, env={"KV_REDIS_FLUSH_ALL": ""}))
 
-    flag, value = re.search(r"--([a-z-]+) (\w+)", str(refused.value)).groups()
-    assert flush(kv_cluster(1, redis=True, env={f"KV_{flag.replace('-', '_').upper()}": value}))
+    flag = re.search(r"--([a-z-]+)", str(refused.value))[1]
+    assert flush(kv_cluster(1, redis=True, env={f"KV_{flag.replace('-', '_').upper()}": "true"}))
     assert flush(kv_cluster(1, redis=True))
