@@ -5,7 +5,7 @@ built.
 import os
 import re
 import shutil
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from fnmatch import fnmatch
 from pathlib import Path
 from typing import Final
@@ -53,16 +53,30 @@ async def refuse_untracked(folder: Path, names: Iterable[str]) -> None:
     """Raises CannotInstall if the repository does not track one of the files `names`. Such a file was never reviewed,
     and is often a secret or an export that lies in the folder by accident.
     """
-    untracked = sorted(set(names).difference(await shipped_files(folder, tracked_only=True)))
-    if not untracked:
+    if untracked := set(names).difference(await shipped_files(folder, tracked_only=True)):
+        raise _untracked_error(untracked, ship_with="'git add' or --include")
+
+
+async def refuse_untracked_sources(folder: Path, included: Iterable[Path]) -> None:
+    """Raises CannotInstall if `folder`, from which a wheel is to be built, has files that git neither tracks nor
+    ignores. `clean_copy` leaves them out, so the wheel might lack a new module.
+    """
+    if (work_tree := await git.work_tree_root(folder)) is None:
         return
 
-    shown = ", ".join(map(repr, untracked[:_NAMES_SHOWN_MAX]))
-    if len(untracked) > _NAMES_SHOWN_MAX:
-        shown += f" and {len(untracked) - _NAMES_SHOWN_MAX:,} more"
-    raise CannotInstall(
+    names = {*await _repository_files(folder)} - {*await _repository_files(folder, tracked_only=True)}
+    paths = {folder / name for name in names if not _is_never_shipped(name) and not _STALE_BUILD_OUTPUT.match(name)}
+    if untracked := [str(path) for path in paths.difference(included) if not is_secret(path, work_tree)]:
+        raise _untracked_error(untracked, ship_with="'git add'")  # --include takes only paths inside the project
+
+
+def _untracked_error(names: Collection[str], ship_with: str) -> CannotInstall:
+    shown = ", ".join(map(repr, sorted(names)[:_NAMES_SHOWN_MAX]))
+    if len(names) > _NAMES_SHOWN_MAX:
+        shown += f" and {len(names) - _NAMES_SHOWN_MAX:,} more"
+    return CannotInstall(
         f"git does not track {shown}, and every user who may deploy can read a release's files: "
-        "leave them out with .gitignore, or ship them with 'git add' or --include"
+        f"leave them out with .gitignore, or ship them with {ship_with}"
     )
 
 
@@ -97,14 +111,14 @@ def included_files(folder: Path, patterns: Sequence[str]) -> list[str]:
 async def clean_copy(folder: Path, root: Path, target: Path, extra: Iterable[Path] = ()) -> Path:
     """Copy a project into the new directory `target` for a build, and return the project's folder in the copy.
 
-    The copy omits the output of earlier builds. It also omits the files that git ignores, except those in `extra`. If
-    the project is in a git repository, the whole repository is copied with its history, because build backends read
-    versions from it. Otherwise `root`, which contains `folder`, is copied.
+    The copy omits the output of earlier builds. It also omits the files that git does not track, except those in
+    `extra`. If the project is in a git repository, the whole repository is copied with its history, because build
+    backends read versions from it. Otherwise `root`, which contains `folder`, is copied.
     """
     work_tree = await git.work_tree_root(folder)
     if work_tree is not None and await git.unignored_files(folder):
         root = work_tree
-        names = await _repository_files(work_tree)
+        names = await _repository_files(work_tree, tracked_only=True)
         await git.git(work_tree, "clone", "--quiet", "--shared", "--no-checkout", "--", ".", str(target))
         await git.git(target, "reset", "--quiet")
     else:
@@ -127,14 +141,14 @@ def _copy_file_or_link(path: Path, root: Path, copy: Path) -> None:
         copy.symlink_to(path.resolve())
 
 
-async def _repository_files(folder: Path) -> list[str]:
+async def _repository_files(folder: Path, *, tracked_only: bool = False) -> list[str]:
     """The files and links of a repository, including those of its submodules."""
     names = []
-    for name in await git.unignored_files(folder):
+    for name in await (git.tracked_files if tracked_only else git.unignored_files)(folder):
         if (path := folder / name).is_symlink() or path.is_file():
             names.append(name)
         elif (path / ".git").exists():
-            names += [f"{name}/{inner_name}" for inner_name in await _repository_files(path)]
+            names += [f"{name}/{inner_name}" for inner_name in await _repository_files(path, tracked_only=tracked_only)]
     return names
 
 

@@ -40,7 +40,7 @@ _DIRECT_REFERENCE: Final = re.compile(
 
 class Wheels:
     """Builds the wheels of a bundle, for the Python version `python`, in the directory `scratch`. `included`: files
-    that git ignores but the builds need.
+    that git does not track but the builds need.
     """
 
     def __init__(self, scratch: Path, python: str, included: Sequence[Path] = ()) -> None:
@@ -119,6 +119,8 @@ class Wheels:
             raise CannotInstall(f"the project requires {origin}, which does not exist")
         if path.is_file():
             return path
+
+        await project_files.refuse_untracked_sources(path, self._included)
         target = Path(mkdtemp(dir=self._scratch))
         return await project_files.clean_copy(path, Project.load(path).root, target, self._included)
 

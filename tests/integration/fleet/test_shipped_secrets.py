@@ -11,10 +11,12 @@ import pytest
 
 from kvcluster.lifecycle import bring_up
 from kvfleet.agent.server import _lock_data_dir
-from kvfleet.build.project_files import clean_copy
+from kvfleet.build.installers import PYTHON, CannotInstall
+from kvfleet.build.project_files import clean_copy, included_files
+from kvfleet.build.wheels import Wheels
 from kvfleet.deploy import projects
 from tests.support.cli.kv_command import Kv
-from tests.support.fleet.package_index import git, write
+from tests.support.fleet.package_index import git, package, write
 
 PUBLIC = {"main.py", "requirements.txt", ".gitignore", "client.toml", "tls/.gitignore", "tls/ca.pem"}
 
@@ -57,7 +59,8 @@ def test_secrets_are_in_no_release_and_no_build(project, commands, tmp_path):
     code = asyncio.run(projects.build(".", include=["*"]))
     assert set(zipfile.ZipFile(io.BytesIO(code.archive)).namelist()) == {f"app/{name}" for name in PUBLIC}
 
-    copy = asyncio.run(clean_copy(project, project, tmp_path / "copy"))
+    included = [project / name for name in included_files(project, ["*"])]
+    copy = asyncio.run(clean_copy(project, project, tmp_path / "copy", included))
     files = {str(path.relative_to(copy)) for path in copy.rglob("*") if path.is_file() and ".git" not in path.parts}
     assert files == PUBLIC
 
@@ -91,6 +94,26 @@ def test_deploy_refuses_untracked_files_of_a_submodule(project, kv):
 
     kv(*DEPLOY, code=4)
     assert b"git does not track 'library/prod.env', and" in kv.output[-1]
+
+
+async def test_untracked_files_reach_no_wheel_of_a_path_dependency(tmp_path):
+    root = write(tmp_path / "repository", package("common", "common") | {"LICENSE": "", "shop/main.py": ""})
+    (root / "common/LICENSE").symlink_to("../LICENSE")
+    git(root, "init")
+    git(root, "add", ".")
+    git(root, "commit", "-m", "first")
+    never_shipped = ("common/src/.env", "common/common.egg-info/PKG-INFO", "elsewhere.txt")
+    write(root, dict.fromkeys(("common/src/prod.env", "common/src/new.py", *never_shipped), ""))
+
+    wheels = Wheels(tmp_path, PYTHON)
+    with pytest.raises(CannotInstall, match=r"track '[^']*/src/new.py', '[^']*/src/prod.env', and .* 'git add'$"):
+        await wheels.add("../common", root / "shop")
+
+    git(root, "add", "common/src/new.py")
+    write(root, {".gitignore": "prod.env"})
+    await wheels.add("../common", root / "shop")
+    (wheel,) = wheels.files().values()
+    assert {name for name in zipfile.ZipFile(wheel).namelist() if "/" not in name} == {"common.py", "new.py"}
 
 
 def test_outside_a_repository_deploy_names_what_it_ships(project, kv):
