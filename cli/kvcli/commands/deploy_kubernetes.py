@@ -244,6 +244,8 @@ def _follow(releases: "Releases", name: str, release: "Release", detach: bool) -
             output.message(f"release {release.number} of {name!r} continues, and is not rolled back if it fails")
             return Exit.INTERRUPTED
     output.write_result({"service": name, **_summary(release)}, _status_line(name, release), output_mode())
+    for line in release.log:
+        output.message(f"    {visible(line)}")
     return Exit.REFUSED if release.reason else Exit.OK
 
 

@@ -15,7 +15,7 @@
 import hashlib
 import re
 import secrets
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 import msgspec
@@ -32,6 +32,7 @@ CONFIGURATIONS_PREFIX: Final = "fleet/config/"
 SERVICE_KEYS_PREFIX: Final = "fleet/key/"
 
 TOKEN_SETTING: Final = "SERVICE_TOKEN"
+MASK: Final = "***"
 
 _VARIABLE_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
@@ -97,6 +98,15 @@ def new_service_key(name: str, readers: Mapping[str, str]) -> ServiceKey:
             "A host also needs the package cryptography; restart the agent after installing it"
         )
     return ServiceKey(key.public, private, {host: readers[host] for host in private})
+
+
+def masked(text: str, values: Iterable[str]) -> str:
+    """`text` with MASK in place of each line of the secret `values`, unless that is very short."""
+    lines = {line for value in values for line in value.splitlines()}
+    for line in sorted(lines, key=len, reverse=True):  # longest first: one secret may be a prefix of another
+        if len(line.strip()) >= limits.FLEET_MASKED_CHARS_MIN:
+            text = text.replace(line, MASK)
+    return text
 
 
 def keeping_secrets(changes: Mapping[str, Value | None], *versions: Mapping[str, Value]) -> dict[str, Value | None]:

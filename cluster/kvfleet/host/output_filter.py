@@ -9,13 +9,11 @@ a CI system.
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
-from kvfleet import limits
-from kvfleet.deploy.configuration import has_secrets
+from kvfleet.deploy.configuration import MASK, has_secrets, masked
 from kvfleet.deploy.remote_logs import withheld_note
 from kvfleet.host.local_state import StateFile
 from kvfleet.registry.checks import truncate_line
 
-_MASK: Final = "***"
 _OUTPUTS_KEPT: Final = 500
 _CHECK_SUFFIX: Final = "/check"
 
@@ -69,14 +67,10 @@ class OutputFilter:
         settings = self._settings_of(key)
         configuration = self._file.state.configuration(key)
         if settings is None or configuration is None:
-            return _MASK  # a restarted agent does not decrypt the secrets of a release that is stopping
+            return MASK  # a restarted agent does not decrypt the secrets of a release that is stopping
 
-        names = [name for name, value in configuration.values.items() if value.encrypted]
-        secrets = {secret_line for name in names for secret_line in settings[name].splitlines()}
-        secrets = {secret_line for secret_line in secrets if len(secret_line.strip()) >= limits.FLEET_MASKED_CHARS_MIN}
-        for secret in sorted(secrets, key=len, reverse=True):  # longest first: one secret may be a prefix of another
-            line = line.replace(secret, _MASK)
-        return truncate_line(line)
+        secrets = [settings[name] for name, value in configuration.values.items() if value.encrypted]
+        return truncate_line(masked(line, secrets))
 
     def _keep(self, key: str, source: str, lines: Iterable[str]) -> None:
         output_id = f"{key}/{source}"

@@ -216,6 +216,8 @@ def _render_pod_spec(name: str, workload: Workload, settings: Object | None, req
     if sources:
         common["envFrom"] = sources  # for the installer too, which finds its index there
     container = common | _render_container(name, spec, has_venv=requirements is not None)
+    if not workload.secret:  # the last lines of a crash go into the pod's status, which more users read than its log
+        container["terminationMessagePolicy"] = "FallbackToLogsOnError"
 
     pod: Object = {
         "containers": [container],
@@ -284,7 +286,6 @@ def _render_container(name: str, spec: ServiceSpec, *, has_venv: bool) -> Object
     elif cpu:
         container["resources"] = {"requests": cpu}
 
-    container["terminationMessagePolicy"] = "FallbackToLogsOnError"  # the last lines of a crash, in the pod's status
     if (check := spec.wanted_check) is not None:
         container["ports"] = [{"name": "http", "containerPort": port}]
         if check.http or check.tcp:

@@ -5,6 +5,7 @@ ConfigMap claims the release number. So if two deployments run concurrently, one
 anything. The key-value store is not involved.
 """
 
+import base64
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -13,6 +14,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from kvfleet import limits
+from kvfleet.deploy.configuration import masked
 from kvfleet.deploy.releases import DeploymentStatus
 from kvfleet.kubernetes import manifest
 from kvfleet.kubernetes.kubectl import Kubectl, KubectlFailed
@@ -33,12 +35,15 @@ _POLL_S: Final = 2
 
 
 class Release(NamedTuple):
-    """A release as it is recorded in its ConfigMap. `reason`: why it failed, if it did."""
+    """A release as it is recorded in its ConfigMap. `reason`: why it failed, if it did. `log`: the last output of a
+    crashed release with secrets, which is never recorded.
+    """
 
     number: int
     workload: Workload
     status: DeploymentStatus
     reason: str = ""
+    log: tuple[str, ...] = ()
 
 
 class Releases:
@@ -69,9 +74,7 @@ class Releases:
 
     def kept_secrets(self) -> set[str]:
         """The names of the secret variables that a release keeps if it is given none."""
-        name = _kept_secret(self._history_with_current_status())
-        secrets = self._kubectl.get("secrets", name) if name else []
-        return {variable for secret in secrets for variable in secret.get("data", ())}
+        return set(self._secret_variables(_kept_secret(self._history_with_current_status())))
 
     def rollback(self, number: int | None) -> Release:
         """Apply the release `number` again, as a new release. If `number` is None, choose the last successful release
@@ -99,6 +102,7 @@ class Releases:
         if not reason:
             return self._record_outcome(release, reason="")
 
+        release = release._replace(log=self._crash_output(release.workload))  # while its pods exist
         good = _last_successful_release(history)
         if good is None:
             self._prune_objects(keep=[])
@@ -121,6 +125,27 @@ class Releases:
             f"--wait={str(wait).lower()}",
             timeout_s=timeout_s,
         )
+
+    def _secret_variables(self, name: str) -> dict[str, str]:
+        """The variables in the Secret `name`, if there is one."""
+        secrets = self._kubectl.get("secrets", name) if name else []
+        return {
+            variable: base64.b64decode(value).decode(errors="replace")
+            for secret in secrets
+            for variable, value in secret.get("data", {}).items()
+        }
+
+    def _crash_output(self, workload: Workload) -> tuple[str, ...]:
+        """The last lines of a crashed container of a workload with secrets, if the caller may read its log."""
+        for pod in self._pods(workload) if workload.secret else ():
+            for container in _container_statuses(pod):
+                if container["restartCount"]:
+                    options = (f"--container={container['name']}", f"--tail={limits.FLEET_ERROR_LOG_LINES}")
+                    with suppress(KubectlFailed):
+                        text = self._kubectl.run("logs", pod["metadata"]["name"], "--previous", *options)
+                        return tuple(masked(text, self._secret_variables(workload.secret).values()).splitlines())
+                    return ()
+        return ()
 
     def _history_with_current_status(self) -> list[Release]:
         """The release history. If the newest release has finished rolling out while no command was waiting for it, it
@@ -197,7 +222,7 @@ class Releases:
                 most_ready = ready_count
                 deadline = time.monotonic() + strategy.min_ready_s + deadline_s
 
-            reports = [report for pod in pods for report in _pod_problems(pod)]
+            reports = [report for pod in pods for report in _pod_problems(pod, has_secrets=bool(workload.secret))]
             restarts, problem = max(reports, default=(0, ""))  # the one with the most restarts
             if restarts >= limits.FLEET_CRASHES_MAX:
                 return f"a pod has crashed {restarts} times: {problem}"
@@ -303,15 +328,22 @@ def _is_pod_ready(pod: Object) -> bool:
     return any((condition["type"], condition["status"]) == ("Ready", "True") for condition in conditions)
 
 
-def _pod_problems(pod: Object) -> Iterator[tuple[int, str]]:
+def _container_statuses(pod: Object) -> list[Object]:
+    status = pod.get("status", {})
+    return [*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())]
+
+
+def _pod_problems(pod: Object, *, has_secrets: bool) -> Iterator[tuple[int, str]]:
     """The restart counts and problems that Kubernetes reports for a pod that is not ready."""
     status = pod.get("status", {})
     name = pod["metadata"]["name"]
-    for container in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
+    for container in _container_statuses(pod):
         waiting = container.get("state", {}).get("waiting")
         if waiting and waiting.get("reason") != "PodInitializing":
             last = container.get("lastState", {}).get("terminated", {})
             detail = last.get("message") or waiting.get("message", "")
+            if has_secrets and last:  # the container may have written that message
+                detail = f"{last.get('reason', 'Error')}, exit code {last.get('exitCode')}"
             yield container["restartCount"], f"{name}: {waiting.get('reason')}: {detail}".strip(": \n")
 
     for condition in status.get("conditions", ()):

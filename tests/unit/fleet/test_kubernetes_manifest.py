@@ -16,9 +16,9 @@ import pytest
 from click.testing import CliRunner
 
 from kvcli.main import cli, run
-from kvfleet.deploy.releases import DeploymentStrategy, ServiceSpec
+from kvfleet.deploy.releases import DeploymentStatus, DeploymentStrategy, ServiceSpec
 from kvfleet.kubernetes import releases
-from kvfleet.kubernetes.manifest import Workload, render_objects, unmapped_fields
+from kvfleet.kubernetes.manifest import Workload, render_objects, render_secret, unmapped_fields
 from kvfleet.process import shim
 from kvstore.errors import BadRequest
 from tests.support.steady import PATIENCE_S, wait_for
@@ -127,6 +127,27 @@ def test_deadline_limits_the_time_without_progress(monkeypatch: pytest.MonkeyPat
 
     assert rollout(pods_that_start=6) == ""
     assert rollout(pods_that_start=5) == "not ready within 12 s"
+
+
+def test_the_crash_of_a_service_with_secrets_is_shown_but_not_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
+    output = "cannot use postgres://ann:hunter2@db\nthe password hunter2 is wrong"
+    last = {"terminated": {"exitCode": 1, "reason": "Error", "message": output}}
+    waiting = {"waiting": {"reason": "CrashLoopBackOff"}}
+    crashed = {"name": "service", "restartCount": 3, "state": waiting, "lastState": last}
+    found = {
+        "pods": [{"metadata": {"name": "a"}, "status": {"containerStatuses": [crashed]}}],
+        "secrets": [render_secret("shop", {"DATABASE": "postgres://ann:hunter2@db"})],
+    }
+    kubectl = Mock(get=lambda kind, *_: found.get(kind, []), run=Mock(return_value=output))
+    shop_releases = releases.Releases(kubectl, "shop")
+    monkeypatch.setattr(shop_releases, "_is_rolled_out", lambda _: False)
+    workload = Workload(ServiceSpec(image="shop"), "3.12", secret="shop-secrets")
+
+    failed = shop_releases.wait(releases.Release(1, workload, DeploymentStatus.IN_PROGRESS))
+    assert "hunter2" not in str(kubectl.run.mock_calls)
+    assert "FallbackToLogsOnError" not in str(render_objects("shop", workload))
+    assert failed.reason.endswith("CrashLoopBackOff: Error, exit code 1")
+    assert failed.log == ("cannot use ***", "the password hunter2 is wrong")
 
 
 def test_scaling_policy_becomes_an_autoscaler_that_owns_the_replica_count() -> None:
