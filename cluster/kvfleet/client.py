@@ -58,7 +58,7 @@ class FoundInstance(ServiceInstance, frozen=True):
 class AgentClient(Calls):
     """A client for an agent's HTTP API (`kvfleet.agent.api`), with the retries and errors of the store's client.
     `agent` is the agent's URL; the default is the environment variable KV_AGENT, or else http://127.0.0.1:8490. `token`
-    authenticates the caller in deployment requests, and in registrations under a deployed service's name.
+    authenticates the caller in deployment requests, and in registrations with a deployed service's name or route.
     """
 
     _default_port = 8490
@@ -137,8 +137,8 @@ class Fleet:
     """A client for service discovery and registration, which keeps a local copy of the registry up to date.
 
     Use it as an async context manager. `agent` is the URL of this host's agent (see AgentClient for the default).
-    `timeout_s` limits each request to the agent, and the initial load of the registry. With auth, registering under
-    the name of a deployed service needs the `token` of a user who may deploy it.
+    `timeout_s` limits each request to the agent, and the initial load of the registry. With auth, registering with
+    the name or route of a deployed service needs the `token` of a user who may deploy it.
     """
 
     def __init__(self, agent: str | None = None, *, timeout_s: float = 5.0, token: str | None = None) -> None:

@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, TypeVar
 
+from kvcli import output
 from kvcli.options import run_with_client, settings
 
 if TYPE_CHECKING:
@@ -25,17 +26,15 @@ def run_with_agent(action: "Callable[[AgentClient], Awaitable[T]]", token: str |
 
 
 def run_with_agent_login(action: "Callable[[AgentClient], Awaitable[T]]") -> T:
-    """Like `run_with_agent`, but repeat a refused `action` with the user's token. It is not sent at once, because a
-    login needs the store, and most requests do not.
+    """Like `run_with_agent`, but with the user's token. Registrations do not depend on the store, so if the login
+    fails, the agent decides whether it was needed.
     """
-    from kvstore.errors import Forbidden
+    from kvstore.errors import KvError, LocalError
 
-    try:
-        return run_with_agent(action)
-    except Forbidden:
-        token, user, password = settings().credentials
-        if user is not None and password is not None:
+    token, user, password = settings().credentials
+    if user is not None and password is not None:
+        try:
             token, _ = run_with_client(lambda client: client.get_token(user, password), anonymous=True)
-        if token is None:
-            raise
+        except (KvError, LocalError) as error:
+            output.warn(output.visible(f"continuing without a login: {error}"))
     return run_with_agent(action, token)

@@ -17,7 +17,7 @@ the agent's in-memory copy of the registry.
 Responses about services give their maximum staleness in `KV-Age-Ms`, and their version in `KV-Index`. With
 `?index=N&wait=SECONDS` a request blocks until the index differs from N. Errors have the store's format.
 An agent that has never reached the store responds with 503, not an empty list. Only programs of this host may
-register, and under the name of a deployed service only with the token of a user who may deploy it.
+register, and for the name or route of a deployed service they need the token of a user who may deploy it.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ from aiohttp import hdrs, web
 from aiohttp.typedefs import Handler, Middleware
 
 from kvfleet import limits
-from kvfleet.agent.callers import DeployedNames
+from kvfleet.agent.callers import TrafficGuard, caller_token
 from kvfleet.agent.metrics import metric_readers
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.registry import RegisteredInstance, Service
@@ -160,10 +160,10 @@ async def wait_for_registry(agent: Agent) -> None:
 class AgentApi:
     """The HTTP API of an agent, as an aiohttp `application`."""
 
-    def __init__(self, agent: Agent, allowed_hosts: Iterable[str] = (), names: DeployedNames | None = None) -> None:
-        """Without `names`, any name may be registered."""
+    def __init__(self, agent: Agent, allowed_hosts: Iterable[str] = (), guard: TrafficGuard | None = None) -> None:
+        """Without `guard`, any name and route may be registered."""
         self._agent = agent
-        self._names = names
+        self._guard = guard
         self._blocking_requests = 0
         self.application = web.Application(
             middlewares=[guard_middleware(agent, allowed_hosts)],
@@ -290,10 +290,9 @@ class AgentApi:
             metadata=body.metadata,
             check=body.check,
         )
-        # Programs repeat their registration every few seconds, which changes nothing.
-        if self._names is not None and not self._agent.is_registered(instance):
-            await self._names.check(request, validate_instance(instance).service_name)
-        return json_response(row_to_dict(await self._agent.register(instance)))
+        validate_instance(instance)
+        deploys = () if self._guard is None else await self._guard.admit(instance, caller_token(request))
+        return json_response(row_to_dict(await self._agent.register(instance, deploys=deploys)))
 
     async def _delete_instance(self, request: web.Request) -> web.Response:
         await self._agent.deregister(request.match_info["id"])

@@ -18,7 +18,7 @@ from aiohttp import web
 from kvcluster import processes
 from kvfleet.agent.address import detect_address
 from kvfleet.agent.api import AgentApi
-from kvfleet.agent.callers import DeployedNames
+from kvfleet.agent.callers import TrafficGuard
 from kvfleet.agent.deploy_api import DeployApi
 from kvfleet.agent.http_server import HttpServer
 from kvfleet.agent.settings import (
@@ -116,13 +116,18 @@ async def serve(
         local = local_assignments(services)
         await _register_external_services(agent, settings, services)
         runner = Runner(agent, Path(settings.data_dir), user=settings.user)
-        assignments = await _start_service_components(stack, client, agent, runner, settings, local)
+        deployed = DeployedServices(client, agent.registry)
+        await deployed.start()
+        stack.push_async_callback(deployed.stop)
+        assignments = await _start_service_components(stack, client, agent, runner, deployed, settings, local)
         await _start_event_components(stack, client, agent, settings, assignments)
 
         caller_client = client_for_token or (lambda token: AsyncClient(client.endpoints, token=token))
         deploy_api = DeployApi(runner, assignments, settings.user, caller_client)
-        names = DeployedNames(client, agent.registry, caller_client)
-        listeners = await _start_listeners(stack, agent, settings, deploy_api, names)
+        guard = TrafficGuard(client, agent, deployed, caller_client)
+        await guard.start()
+        stack.push_async_callback(guard.stop)
+        listeners = await _start_listeners(stack, agent, settings, deploy_api, guard)
 
         ready(listeners)
         await stop_requested.wait()
@@ -161,6 +166,7 @@ async def _start_service_components(
     client: AsyncClient,
     agent: Agent,
     runner: Runner,
+    deployed: DeployedServices,
     settings: Settings,
     local: dict[str, Assignment],
 ) -> AssignmentSync:
@@ -172,7 +178,6 @@ async def _start_service_components(
     directory = Path(settings.data_dir)
     proxy = None
     frontend = frontend_settings(settings)
-    deployed = DeployedServices(client, agent.registry)
     if frontend is not None:
         if PROXY_TASK in local:
             raise InvalidSettings(
@@ -197,9 +202,8 @@ async def _start_service_components(
         meter = LoadMeter(runner, deployed, None if proxy is None else proxy.requests)
         assignments.reporters.append(meter.report)
         agent.components.append(deployed)
-        for component in (deployed, meter):
-            await component.start()
-            stack.push_async_callback(component.stop)
+        await meter.start()
+        stack.push_async_callback(meter.stop)
 
     try:
         firewall = Firewall(agent, directory, settings.firewall, runner.is_running)
@@ -335,10 +339,10 @@ async def _register_external_services(agent: Agent, settings: Settings, services
 
 
 async def _start_listeners(
-    stack: AsyncExitStack, agent: Agent, settings: Settings, deploy_api: DeployApi, names: DeployedNames
+    stack: AsyncExitStack, agent: Agent, settings: Settings, deploy_api: DeployApi, guard: TrafficGuard
 ) -> dict[str, str]:
     """Start the HTTP API, and Consul's API and DNS if they are enabled. Returns what `serve` passes to `ready`."""
-    application = AgentApi(agent, settings.allowed_hosts, names).application
+    application = AgentApi(agent, settings.allowed_hosts, guard).application
     deploy_api.add_to(application)
     listeners = {"name": agent.name, "address": agent.address}
     listeners["http"] = await _start_http(stack, application, "listen", settings.listen)

@@ -1,4 +1,4 @@
-"""An agent's in-memory view of the deployed services and their releases, for HAProxy and for measuring load."""
+"""An agent's in-memory view of the deployed services and their releases."""
 
 import asyncio
 from collections.abc import Mapping

@@ -35,6 +35,29 @@ class Route(NamedTuple):
         """The route's first pattern, in the form used as a label in metrics."""
         return "".join(self.patterns[0]) or "/"
 
+    def takes_requests_of(self, other: "Route") -> bool:
+        """Whether some request matches both routes, and HAProxy may prefer this one."""
+        return any(
+            precedence(host, path) <= precedence(other_host, other_path)
+            and (_has_host(host, other_host) or _has_host(other_host, host))
+            and (_has_path(path, other_path) or _has_path(other_path, path))
+            for host, path in self.patterns
+            for other_host, other_path in other.patterns
+        )
+
+
+def precedence(host: str, path: str) -> tuple[bool, bool, int]:
+    """A sort key: exact hosts, then wildcards, then routes without a host; and within each, the longest path first."""
+    return not host, host.startswith("*"), -len(path)
+
+
+def _has_host(pattern: str, host: str) -> bool:
+    return host.endswith(pattern[1:]) if pattern[:1] in ("", "*") else host == pattern
+
+
+def _has_path(pattern: str, path: str) -> bool:
+    return f"{path}/".startswith(f"{pattern.rstrip('/')}/")
+
 
 def route_metadata(spec: ServiceSpec) -> dict[str, str]:
     """Encode the route of a service, with its options, as metadata for its instances. Empty if the service has no

@@ -22,7 +22,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from kvfleet import limits
-from kvfleet.deploy.routes import Route
+from kvfleet.deploy.routes import Route, precedence
 from kvfleet.proxy.certificates import TlsFiles
 from kvfleet.proxy.haproxy import REFUSALS_TABLE
 from kvfleet.registry.checks import Probe
@@ -224,11 +224,6 @@ class _BackendRoute(NamedTuple):
     backend: str
 
 
-def _route_precedence(route: _BackendRoute) -> tuple[bool, bool, int]:
-    """A sort key: exact hosts, then wildcards, then routes without a host; and within each, the longest path first."""
-    return not route.host, route.host.startswith("*"), -len(route.path)
-
-
 def _host_port(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
@@ -278,7 +273,7 @@ def _frontend_lines(frontend: Frontend, backends: list[Backend]) -> Iterator[str
     if frontend.acme is not None:
         yield "use_backend kv.acme if { path -m beg /.well-known/acme-challenge/ }"
     routes = [_BackendRoute(host, path, backend.name) for backend in backends for host, path in backend.route.patterns]
-    for route in sorted(routes, key=_route_precedence):
+    for route in sorted(routes, key=lambda route: precedence(route.host, route.path)):
         yield f"use_backend {route.backend} if {_route_condition(route.host, route.path)}"
     yield "default_backend kv.nothing"
 

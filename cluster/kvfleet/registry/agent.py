@@ -14,7 +14,7 @@ import asyncio
 import random
 import time
 import uuid
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -80,6 +80,8 @@ class AgentState(msgspec.Struct):
     lease: int = 0
     published: LastWrite = LastWrite()
     instances: dict[str, ServiceInstance] = {}
+    requested: dict[str, frozenset[str]] = {}
+    """See `Agent.requested`."""
 
 
 class SavedRegistry(msgspec.Struct, frozen=True):
@@ -230,15 +232,24 @@ class Agent:
         """Whether the instances that were last written to the store are the ones currently registered on this host."""
         return self._state.published.instances.keys() == self._state.instances.keys()
 
+    @property
+    def requested(self) -> Mapping[str, frozenset[str]]:
+        """The ids of the instances that callers have registered, each with the services that its caller has been found
+        allowed to deploy.
+        """
+        return self._state.requested
+
     def is_registered(self, instance: ServiceInstance) -> bool:
         """Whether registering `instance` would change nothing."""
         before = self._state.instances.get(instance.id)
         return before is not None and _is_same_registration(before, instance)
 
-    async def register(self, instance: ServiceInstance, *, trusted: bool = False) -> ServiceInstance:
+    async def register(
+        self, instance: ServiceInstance, *, trusted: bool = False, deploys: Collection[str] = ()
+    ) -> ServiceInstance:
         """Register an instance, replacing any with the same id, and return it as registered. `trusted` means that the
-        instance comes from this host's own configuration; only then may its health check run a command. Raises
-        BadRequest, Overloaded, and OSError if the instance is registered but not saved.
+        instance comes from this host's own configuration; only then may its health check run a command. `deploys` is
+        kept in `requested`. Raises BadRequest, Overloaded, and OSError if the instance is registered but not saved.
         """
         validate_instance(instance)
         if self.name_conflict and not trusted:
@@ -251,7 +262,14 @@ class Agent:
         before = self._state.instances.get(instance.id)
         if before is None and len(self._state.instances) >= limits.FLEET_INSTANCES_MAX:
             raise Overloaded(f"{limits.FLEET_INSTANCES_MAX} instances are registered on this host already")
-        if self.is_registered(instance):
+
+        is_repeated = self.is_registered(instance)
+        if trusted:
+            self._unsaved |= self._state.requested.pop(instance.id, None) is not None
+        elif deploys or not is_repeated:
+            self._state.requested[instance.id] = frozenset(deploys)
+            self._unsaved = True
+        if is_repeated:
             await self._retry_save()  # the first registration may not have reached the disk (rule 1)
             return self._with_current_health(instance.id)
 
@@ -361,6 +379,7 @@ class Agent:
     def _remove_instance(self, instance_id: str) -> None:
         self._stop_check(instance_id)
         self._state.instances.pop(instance_id, None)
+        self._state.requested.pop(instance_id, None)
         self._health.pop(instance_id, None)
         self._heartbeats.pop(instance_id, None)
 
