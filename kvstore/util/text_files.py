@@ -67,7 +67,7 @@ def count_line_ends(text: str) -> int:
 def first_line(data: bytes) -> str:
     """The first line of text that starts with `data`, without its line end. Raises NotText."""
     text = text_of(data, final=False)  # `data` may end within a character of a later line
-    if "\n" not in text:
+    if "\n" not in text and not data.endswith(b"\n"):  # echo appends that one byte also to UTF-16
         text = text_of(data)
     return text.partition("\n")[0]
 

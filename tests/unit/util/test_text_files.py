@@ -60,6 +60,11 @@ def test_decoding_error_does_not_quote_the_content(data: bytes, message: str) ->
     assert "the" not in str(raised.value).split()
 
 
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be", "utf-32"])
+def test_line_feed_that_a_tool_has_appended_as_one_byte_ends_the_line(encoding: str) -> None:
+    assert first_line("token".encode(encoding) + b"\n") == "token"
+
+
 def test_password_that_ends_within_a_character_is_not_shortened() -> None:
     with pytest.raises(NotText):
         first_line("passé".encode("cp1252"))
