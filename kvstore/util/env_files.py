@@ -59,13 +59,14 @@ class Parser:
     """Parses a file line by line, so that it can be streamed.
 
     With `join_lines`, a backslash at the end of a line within double quotes joins it to the next, as in a shell.
-    Otherwise both are kept, as in python-dotenv. With `bare_dollars`, `$NAME`, `$(` and backticks are text, as they
-    are there too, and only `${` is refused.
+    Otherwise both are kept, as in python-dotenv. With `bare_dollars`, `$NAME`, `$(`, backticks and a further
+    `NAME=` after `export` are text, as they are there too, and only `${` is refused.
     """
 
     def __init__(
         self, *, join_lines: bool = False, bare_dollars: bool = False, value_chars_max: int | None = None
     ) -> None:
+        self._is_for_shells = not bare_dollars
         self._expansion = _BRACED_EXPANSION if bare_dollars else _SHELL_EXPANSION
         self._escapes = _ESCAPES | {"\n": ""} if join_lines else _ESCAPES
         self._value_chars_max = value_chars_max
@@ -136,7 +137,7 @@ class Parser:
             raise EnvSyntaxError(
                 number, "the value has typographic quotes: write \" or ' instead, or around them to keep them"
             )
-        if _FURTHER_EXPORT.match(line):
+        if self._is_for_shells and _FURTHER_EXPORT.match(line):
             raise EnvSyntaxError(number, "a shell reads several variables here: give each a line, or quote the value")
         self._refuse_expansion(number, value)
         return value

@@ -71,6 +71,9 @@ def test_the_env_file_of_a_procfile_refuses_only_references_in_braces(tmp_path) 
     (tmp_path / ".env").write_text("A=pa$word`\n")
     assert services_from_commands(str(procfile), ())["web"].env == {"A": "pa$word`"}
 
+    (tmp_path / ".env").write_text("export DSN=host=db user=shop\n")
+    assert services_from_commands(str(procfile), ())["web"].env == {"DSN": "host=db user=shop"}
+
     (tmp_path / ".env").write_text("A=${B}\n")
     with pytest.raises(InvalidSettings, match="line 1: variables and commands are not expanded"):
         services_from_commands(str(procfile), ())
