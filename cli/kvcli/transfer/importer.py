@@ -360,7 +360,9 @@ class Importer:
         result: object = None
         try:
             with self._reporting_stall():
-                done = await self._client.txn(then=transaction.steps, level=self._level, timeout_s=self._put_timeout_s)
+                done = await self._client.txn(
+                    transaction.compare, transaction.steps, level=self._level, timeout_s=self._put_timeout_s
+                )
         except (KvError, LocalError) as error:
             result = error
             if has_unknown_outcome(error):
@@ -370,8 +372,12 @@ class Importer:
                 self._not_atomic = NotAtomic(f"the cluster refused the transaction ({error})")
                 result = _ANOTHER_WAY
         else:
-            self.summary.revision = done.revision
-            self.summary.deleted = len(transaction.extra)
+            if done.succeeded:
+                self.summary.revision = done.revision
+                self.summary.deleted = len(transaction.extra)
+            else:
+                self._not_atomic = NotAtomic("another client has just changed the prefix; repeat the command")
+                result = _ANOTHER_WAY
         return [result] * len(transaction.items)
 
     @contextmanager

@@ -51,12 +51,16 @@ _ABSENT: Final = -2
 
 
 class Record(NamedTuple):
-    """A parsed record. `leased`: it had a lease in the source. `database` is None if it names none."""
+    """A parsed record. `leased`: it had a lease in the source. `database` is None if it names none.
+
+    `unknown_member` names a member that the store has no place for, if there is one.
+    """
 
     part: KeyPart
     expires_at_ms: int | None = None
     leased: bool = False
     database: int | None = None
+    unknown_member: str | None = None
 
 
 def now_ms() -> int:
@@ -78,15 +82,13 @@ def parse_record(item: Any, form: str | None = None) -> Record:
         if len(item) == 2 and "value" in item:  # only a key and a value
             return Record(part)
 
-    if unknown := _unknown_members(item, form or format_of(item), typed):
-        raise ValueError(f'the store has no place for the member "{min(unknown)[:64]}": convert or remove it')
-
     lease = item.get("lease") or item.get("Session")  # the latter is Consul's
     return Record(
         part,
         _deadline_ms(item),
         leased=bool(lease) and str(lease) != "0",
         database=None if item.get("db") is None else whole_number("db", item["db"]),
+        unknown_member=min(_unknown_members(item, form or format_of(item), typed), default=None),
     )
 
 

@@ -32,11 +32,15 @@ class CannotDelete(LocalError):
 
 
 class Transaction(NamedTuple):
-    """Puts `items`, and deletes the keys `extra`. `skipped` are the records that are left out deliberately."""
+    """Puts `items`, and deletes the keys `extra`. `skipped` are the records that are left out deliberately.
+
+    `compare` fails if another import has replaced the prefix since `extra` was listed.
+    """
 
     items: list[Item]
     skipped: list[Problem]
     extra: Sequence[bytes] = ()
+    compare: Sequence[txn.Comparison] = ()
 
     @property
     def steps(self) -> list[txn.Step]:
@@ -67,34 +71,47 @@ async def deleting_extra_keys(client: AsyncClient, transaction: Transaction, pre
     if others := other_types(await client.count_keys(prefix, level="quorum")):
         raise CannotDelete(f"'{printable(prefix, 200)}' holds {others}, and a transaction deletes only strings")
 
-    present = {item.key for item in transaction.items} | {problem.key for problem in transaction.skipped}
-    return _checked(transaction._replace(extra=await _extra_keys(client, prefix, present)))
-
-
-async def _extra_keys(client: AsyncClient, prefix: bytes, present: Set[bytes]) -> list[bytes]:
-    """The keys with `prefix` that are not `present`, except those of granted leases. Raises NotAtomic."""
+    written = {item.key for item in transaction.items}
+    skipped = {problem.key for problem in transaction.skipped}
     extra = []
     leased = set()
-    async for info in client.list_keys(prefix, level="quorum"):
-        if info.key in present:
+    revisions = {}
+    async for key, record in client.scan(prefix, level="quorum"):
+        if key in written:
+            revisions[key] = record.mod_revision
+        elif key in skipped:
             continue
-        if info.lease:
-            leased.add(info.key)
+        elif record.lease:
+            leased.add(key)
         else:
-            extra.append(info.key)
+            extra.append(key)
+            revisions[key] = record.mod_revision
         if len(extra) > limits.LARGE_TXN_OPS_MAX:
             raise NotAtomic(_TOO_LARGE)
+    extra += await _without_granted_lease(client, prefix, leased)
 
-    # A put with a time to live makes a lease too. Only the list of what FLUSHDB deletes tells it from a granted one,
-    # and only in database 0, outside protected prefixes. Elsewhere all leased keys stay.
-    if leased and database_of(prefix) == 0:
-        flushed = client.list_keys(prefix, level="quorum", skip_protected=True)
-        extra += [info.key async for info in flushed if info.key in leased]
-    return extra
+    # Another such import puts or deletes these keys too, so one of them is enough to notice it. The oldest is the
+    # least likely to have other writers.
+    witness = min(revisions, key=revisions.__getitem__, default=transaction.items[0].key)
+    unchanged = txn.mod_revision(witness) == revisions.get(witness, 0)
+    return _checked(transaction._replace(extra=extra, compare=[unchanged]))
+
+
+async def _without_granted_lease(client: AsyncClient, prefix: bytes, leased: Set[bytes]) -> list[bytes]:
+    """Those of the keys `leased` whose lease was made by a put with a time to live.
+
+    Only the list of what FLUSHDB deletes tells such a lease from a granted one, and only in database 0, outside
+    protected prefixes. Elsewhere all count as granted.
+    """
+    if not leased or database_of(prefix) != 0:
+        return []
+    flushed = client.list_keys(prefix, level="quorum", skip_protected=True)
+    return [info.key async for info in flushed if info.key in leased]
 
 
 def _checked(transaction: Transaction) -> Transaction:
-    steps = transaction.steps
-    if len(steps) > limits.LARGE_TXN_OPS_MAX or len(txn.body((), steps, ())) > limits.TXN_BODY_BYTES_MAX:
+    compare, steps = transaction.compare, transaction.steps
+    is_too_long = len(compare) + len(steps) > limits.LARGE_TXN_OPS_MAX
+    if is_too_long or len(txn.body(compare, steps, ())) > limits.TXN_BODY_BYTES_MAX:
         raise NotAtomic(_TOO_LARGE)
     return transaction

@@ -8,7 +8,7 @@ import pytest
 
 from kvcli.exit_codes import Exit
 from kvstore import limits
-from kvstore.client import KeyPart, txn
+from kvstore.client import AsyncClient, KeyPart, txn
 from kvstore.errors import BadRequest
 from kvstore.model.features import NAMED_LARGE_TRANSACTIONS
 from tests.support.table_store import PASSWORD, TableStore
@@ -127,6 +127,58 @@ def test_prefix_becomes_equal_to_the_file_except_for_granted_leases(store):
     assert "deleted 3 keys" in store.run(MIRROR).messages
     assert store.keys() == ["__protected__/app/safe/", "app/HOST", "app/SAME", "app/USER", "app/lock", "apple"]
     assert revision(store) == before + 1
+
+
+@pytest.mark.parametrize(
+    ("stored", "rival"),
+    [
+        pytest.param([], [txn.Put("app/A", "rival")], id="first import"),
+        pytest.param(["app/A"], [txn.Put("app/A", "rival")], id="common key"),
+        pytest.param(["app/OLD"], [txn.Delete("app/OLD")], id="no common key"),
+    ],
+)
+def test_two_imports_that_delete_do_not_leave_a_mixture_of_their_files(store, monkeypatch, stored, rival):
+    store.run(call.put("app/lock", "1", lease=store.run(call.grant(600))))
+    for key in stored:
+        store.run(call.put(key, "old"))
+    Path("app.env").write_text("A=mine\nMINE=mine\n")
+    send = AsyncClient.txn
+
+    async def send_after_rival(client, *arguments, **options):
+        await send(client, then=[*rival, txn.Put("app/RIVAL", "rival")])
+        return await send(client, *arguments, **options)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(AsyncClient, "txn", send_after_rival)
+        refused = store.run(MIRROR)
+
+    assert (refused.exit_code, b"mine" in store.values().values()) == (Exit.INVALID, False)
+    assert "repeat the command" in refused.messages
+    assert (store.run(MIRROR).exit_code, store.keys()) == (Exit.OK, ["app/A", "app/MINE", "app/lock"])
+
+
+def test_writer_of_a_busy_key_does_not_stop_an_import_that_deletes(store, monkeypatch):
+    store.run(call.put("app/QUIET", "old"))
+    store.run(call.put("app/BUSY", "old"))
+    Path("app.env").write_text("QUIET=new\n")
+    send = AsyncClient.txn
+
+    async def send_after_writer(client, *arguments, **options):
+        await client.put("app/BUSY", "again")
+        return await send(client, *arguments, **options)
+
+    monkeypatch.setattr(AsyncClient, "txn", send_after_writer)
+
+    assert (store.run(MIRROR).exit_code, store.values()) == (Exit.OK, {"app/QUIET": b"new"})
+
+
+@pytest.mark.parametrize(("options", "name"), [("--strip-prefix app/", "a"), ("--skip-leased", "app/a")])
+def test_members_of_a_record_that_is_left_out_do_not_matter(store, options, name):
+    lock = {"Key": "a-job/.lock", "Value": None, "Flags": 3304740253564472344, "Session": "adf4238a"}
+    text = json.dumps([lock, {"Key": "app/a", "Value": "MQ==", "Flags": 0}])
+
+    assert (store.run(f"kv import - --ttl 60 <<< {text}").exit_code, store.keys()) == (Exit.INVALID, [])
+    assert (store.run(f"kv import - {options} <<< {text}").exit_code, store.values()) == (Exit.OK, {name: b"1"})
 
 
 def test_lock_in_another_database_is_spared(store):
