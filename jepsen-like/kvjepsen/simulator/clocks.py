@@ -1,4 +1,4 @@
-"""Makes the wall clocks of a simulated cluster jump by minutes, hours or years."""
+"""Makes the wall clocks of a simulated cluster jump by minutes, hours or months."""
 
 import asyncio
 from typing import Final
