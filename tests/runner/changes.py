@@ -28,6 +28,7 @@ TESTS_BY_FOLDER: Final = {
     "kvstore/raft": "unit/raft sim e2e/store",
     "kvstore/redis": "unit/redis integration/redis integration/auth sim/redis property/test_redis* e2e/redis",
     "kvstore/runtime": "unit/server integration/server sim/raft e2e/operations",
+    "kvstore/schema": "unit/http unit/cli integration/http sim/tables",
     "kvstore/service": "unit/server integration/auth",
     "kvstore/state": "unit/state unit/node sim integration/server property",
     "kvstore/storage": "unit/storage sim property/test_journal* e2e/operations",
