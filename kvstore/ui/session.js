@@ -68,6 +68,10 @@ export const session = {
 function leave(next) {
   forget();
   if (next) session.store(STORAGE_KEY, next);
+  end();
+}
+
+function end() {
   ended = true;
   token = password = null;
   clearTimeout(timer);
@@ -75,6 +79,14 @@ function leave(next) {
   // The node may be slow to serve the page again.
   document.body.replaceChildren();
   location.replace(location.pathname);
+}
+
+function storedToken() {
+  try {
+    return JSON.parse(sessionStorage.getItem(STORAGE_KEY));
+  } catch {
+    return null;
+  }
 }
 
 function forget() {
@@ -102,11 +114,12 @@ async function renew() {
   }
 }
 
-try {
-  token = JSON.parse(sessionStorage.getItem(STORAGE_KEY));
-} catch {
-  token = null;
-}
+// Back can restore an earlier page of this tab, with its token and password, although its user has left on a later one.
+addEventListener("pageshow", ({ persisted }) => {
+  if (persisted && (ended || storedToken()?.user !== token?.user)) end();
+});
+
+token = storedToken();
 // Whoever loads the page after the token has expired need not be its user.
 if (token && !session.authorization) {
   token = null;

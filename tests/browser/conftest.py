@@ -46,7 +46,13 @@ def browser() -> Iterator[Any]:
         # Resolve the test's foreign domains to this machine.
         names = "--host-resolver-rules=MAP *.example 127.0.0.1"
         options = [*SANDBOX, "--disable-gpu", "--no-proxy-server", names]
-        chromium = playwright.chromium.launch(executable_path=CHROMIUM, args=options, env=ENVIRONMENT)
+        # As in users' browsers, Back may restore a page with all that it had in memory.
+        chromium = playwright.chromium.launch(
+            executable_path=CHROMIUM,
+            args=options,
+            env=ENVIRONMENT,
+            ignore_default_args=["--disable-back-forward-cache"],
+        )
         yield chromium
         chromium.close()
 

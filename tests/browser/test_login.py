@@ -12,7 +12,7 @@ from kvfleet.agent import access
 from kvstore.client import AsyncClient, Client, Put
 from tests.support.fleet.sample_rows import write_sample_rows
 from tests.support.steady import wait_for
-from tests.support.web_page import MonitoredPage, button, edit, pick, save_at_level_one, wait_for_value
+from tests.support.web_page import MonitoredPage, button, edit, field, pick, save_at_level_one, wait_for_value
 
 PASSWORD = "long enough"
 
@@ -214,6 +214,26 @@ def test_nothing_of_a_user_is_left_for_the_next(page: MonitoredPage, root_client
 
 
 @pytest.mark.long
+def test_back_does_not_undo_a_logout(page: MonitoredPage, root_client: Client) -> None:
+    root_client.put("secret/pw", "hidden", level="all")
+    tab = open_as(page, "root", "keys?key=secret%2fpw")
+    wait_for_value(tab, "hidden")
+    # After a visit elsewhere, the browser keeps the first page in memory for Back.
+    tab.goto(f"{page.endpoint}/readyz")
+    tab.goto(f"{page.endpoint}/ui")
+    with tab.expect_navigation():
+        button(tab, "Log out root").click()
+    tab.get_by_role("dialog", name="Log in").wait_for()
+
+    # Playwright does not follow a page that is restored from memory, but it does follow the reload.
+    with tab.expect_event("load"):
+        tab.evaluate("history.go(-2)")
+
+    tab.get_by_role("dialog", name="Log in").wait_for()
+    assert "secret" not in tab.url + tab.content()
+
+
+@pytest.mark.long
 def test_user_of_one_large_folder_sees_no_refusal(page: MonitoredPage, root_client: Client) -> None:
     root_client.revoke_permission("apps", ["read"], key=b"shared/motd")
     root_client.put("app/a", "everywhere", level="all")
@@ -234,6 +254,9 @@ def test_user_without_the_lease_permission_keeps_an_expiry(page: MonitoredPage, 
 
     tab = open_as(page, "app", "keys?key=app%2fa")
     edit(tab, "new")
+    save_at_level_one(tab)
+    tab.get_by_role("alert").filter(has_text="lease is not allowed").get_by_text("Nothing was changed.").wait_for()
+    field(tab, "Level").select_option("quorum")
     button(tab, "Save").click()
     wait_for_value(tab, "new")
 
