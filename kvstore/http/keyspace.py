@@ -114,7 +114,7 @@ _Part = Annotated[KeyPartBody, Meta(extra_json_schema=constraint({"anyOf": _VALU
 
 
 class ListedKeyBody(KeyInfoBody):
-    """A key, as in a report of usage. `own_lease`: its lease came from `ttl_seconds`, and has no other key."""
+    """A key, as in a report of usage. `own_lease`: its lease came from `ttl_seconds`, and is not shared or renewed."""
 
     own_lease: bool
 

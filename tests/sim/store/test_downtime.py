@@ -11,6 +11,8 @@ from kvstore.model import commands
 from kvstore.model.features import CONFIRMED_DOWNTIME
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED
+from kvstore.node.datatypes import keys
+from kvstore.state.views.inventory import Position
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from tests.support.store.sim_deadlines import call, lease_remaining_s, remaining_s, set_keys
@@ -386,6 +388,17 @@ def test_own_lease_that_was_renewed_keeps_its_time_too(new_cluster, ttl_ms):
 
     assert is_seen(cluster, b"holder")
     assert renew(cluster, lease)
+
+
+@pytest.mark.parametrize("ttl_ms", [30_000, 300_000])
+def test_renewed_lease_is_not_listed_as_a_mere_time_to_live(new_cluster, ttl_ms):
+    cluster = new_cluster(ALONE)
+    unrenewed = put_with_own_lease(cluster, ttl_ms, b"code")
+    assert renew(cluster, put_with_own_lease(cluster, ttl_ms, b"holder"))
+
+    listing = call(cluster, lambda node: node.view(keys.listing(b"", None, Position(b""), 10), timeout_s=2.0))
+
+    assert listing.own_leases == {unrenewed}
 
 
 def test_only_the_first_renewal_of_a_short_own_lease_is_logged(new_cluster):
