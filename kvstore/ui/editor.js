@@ -144,7 +144,6 @@ export function editor({ key = null, record = null, prefix = "", value = "", wri
   async function showConflict(edit) {
     const title = `Someone has ${edit.record ? "changed" : "created"} this key`;
     const report = (...parts) => out.replaceChildren(conflictNotice(...parts));
-    const offer = (label, instead) => el("button", { type: "button", onclick: () => form.reportValidity() && write(instead) }, label);
     theirs.hidden = true;
     out.replaceChildren(loading());
 
@@ -159,10 +158,11 @@ export function editor({ key = null, record = null, prefix = "", value = "", wri
     }
 
     // The user who has chosen "Always" keeps it: level one takes nothing else.
-    const onTop = (checked) => ({ record: current, condition: edit.condition === "always" ? "always" : checked });
+    const onTop = (checked) => write({ record: current, condition: condition.value === "always" ? "always" : checked });
+    const offer = (label, checked) => el("button", { type: "button", onclick: () => form.reportValidity() && onTop(checked) }, label);
     if (current === null) {
       const label = expiry.value === "lease" ? "Create it again" : "Create it again, without expiry";
-      return report("This key has been deleted, or has expired", "Your text is still here.", offer(label, onTop("absent")));
+      return report("This key has been deleted, or has expired", "Your text is still here.", offer(label, "absent"));
     }
     if (current.type !== "string") return report(title, `It is now a ${current.type}.`);
 
@@ -170,7 +170,7 @@ export function editor({ key = null, record = null, prefix = "", value = "", wri
     const expires = current.ttl_ms === null ? "" : ` It expires ${expiryOf(current)}.`;
     theirs.replaceChildren(el("h3", {}, `Current value, of ${revision}`), valueViewer(current.value, "Current value"));
     theirs.hidden = false;
-    report(title, `Its current value is shown with yours.${expires}`, offer(`Save on top of ${revision}`, onTop("unchanged")));
+    report(title, `Its current value is shown with yours.${expires}`, offer(`Save on top of ${revision}`, "unchanged"));
   }
 
   form.addEventListener("submit", (event) => {

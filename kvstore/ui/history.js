@@ -11,7 +11,7 @@ import { valueViewer } from "./values.js";
 const KEPT_MAX = 500;
 
 // The changes of `key`, oldest first: {kind, revision, value, version, stamp}. `last`: the revision of the newest one, or
-// null where that is not known. Returns {from, changes, cut}.
+// null where that is not known. Returns {from, changes, cut, interrupted}.
 export async function historyOf(key, last, signal) {
   const stop = new AbortController();
   const changes = [];
@@ -24,7 +24,7 @@ export async function historyOf(key, last, signal) {
   } catch (error) {
     if (error.code !== "compacted" || !error.body.revision) throw error;
     from = error.body.revision;
-    if (last !== null && last < from) return { from, changes, cut };
+    if (last !== null && last < from) return { from, changes, cut, interrupted: false };
     response = await watch({ key, from, signal: both });
   }
 
@@ -41,8 +41,13 @@ export async function historyOf(key, last, signal) {
   } catch (error) {
     if (!stop.signal.aborted) throw error;
   }
-  if (!stop.signal.aborted) throw new Problem(503, { title: "Interrupted", detail: "The node could not send the whole history." });
-  return { from, changes, cut };
+
+  // A node that is cut off sends the changes that it has, and then ends the watch.
+  const interrupted = !stop.signal.aborted;
+  if (interrupted && changes.length === 0) {
+    throw new Problem(503, { title: "Interrupted", detail: "The node could not send the whole history." });
+  }
+  return { from, changes, cut, interrupted };
 }
 
 // `restore(value)` puts a former value into the editor.
@@ -51,14 +56,14 @@ export function historyPanel(key, last, restore) {
   const panel = el("section", { class: "panel history" }, el("h3", {}, "History"), loading());
   const load = () =>
     historyOf(key, last, aborting.signal).then(
-      ({ from, changes, cut }) => panel.lastChild.replaceWith(shownHistory(from, changes, cut, restore)),
+      (history) => panel.lastChild.replaceWith(shownHistory(history, restore)),
       (error) => error.name !== "AbortError" && panel.lastChild.replaceWith(retryingNotice(error, load)),
     );
   load();
   return { panel, close: () => aborting.abort() };
 }
 
-function shownHistory(from, changes, cut, restore) {
+function shownHistory({ from, changes, cut, interrupted }, restore) {
   if (changes.length === 0) {
     return empty(from > 1 ? `No change since revision ${count(from)}: older revisions are compacted.` : "No change is committed.");
   }
@@ -89,8 +94,9 @@ function shownHistory(from, changes, cut, restore) {
       "p",
       { class: "soft" },
       cut ? `The newest ${KEPT_MAX} changes. ` : "",
-      from > 1 ? `The history reaches back to revision ${count(from)}.` : "This is the complete history.",
+      from > 1 ? `The history reaches back to revision ${count(from)}.` : !interrupted && "This is the complete history.",
     ),
+    interrupted && el("p", { class: "warn" }, "Newer changes may be missing: this node could not confirm that there are none."),
     view,
   );
 }

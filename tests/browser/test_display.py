@@ -124,6 +124,21 @@ def test_watch_from_a_compacted_revision_says_what_is_missing(page: MonitoredPag
     tab.get_by_text(f"Changes before revision {cut + 1:,} may be missing").wait_for()
 
 
+def test_watch_that_a_compaction_overtakes_says_what_is_missing(page: MonitoredPage, kv: Client) -> None:
+    revision = kv.put("overtaken", "kept", level="all").revision
+    end = f'event: compacted\ndata: {{"revision": {revision}}}\n\n'
+    page.page.route("**/v1/watch*", lambda route: route.fulfill(body=end), times=1)
+
+    tab = page.go("watch?key=overtaken")
+
+    tab.get_by_role("log").get_by_text("kept").wait_for()
+    tab.get_by_text(f"Changes before revision {revision:,} may be missing").wait_for()
+
+
+def test_address_with_an_empty_key_opens_none(page: MonitoredPage) -> None:
+    page.go("keys?key=").get_by_text("Select a key to see its value.").wait_for()
+
+
 def test_interrupted_history_is_not_shown_as_complete(page: MonitoredPage, kv: Client) -> None:
     kv.put("interrupted", "1")
     tab = page.go("keys?key=interrupted")

@@ -58,6 +58,21 @@ def test_conflict_shows_the_other_value_and_saves_on_top_of_only_that(page: Moni
     wait_for_value(tab, "mine")
 
 
+def test_saving_on_top_takes_the_choices_made_after_the_conflict(page: MonitoredPage, kv: Client) -> None:
+    kv.put("rechosen", "old")
+    tab = page.go("keys?key=rechosen")
+    edit(tab, "mine")
+    kv.put("rechosen", "theirs")
+    button(tab, "Save").click()
+    save_on_top(tab).wait_for()
+
+    field(tab, "Condition").select_option(label="Always")
+    field(tab, "Level").select_option("one")
+    save_on_top(tab).click()
+
+    wait_for_value(tab, "mine")
+
+
 def test_passing_through_level_one_keeps_the_condition(page: MonitoredPage, kv: Client) -> None:
     kv.put("passed", "old")
     tab = page.go("keys?key=passed")
@@ -245,6 +260,20 @@ def test_key_of_a_granted_lease_is_not_saved_at_level_one(page: MonitoredPage, k
     wait_for_value(tab, "new")
     assert kv.get("held").lease == lease
     kv.revoke(lease)
+
+
+def test_time_to_live_that_its_holder_renews_is_not_saved_at_level_one(page: MonitoredPage, kv: Client) -> None:
+    kv.put("heartbeat", "old", ttl=600)
+    lease = kv.get("heartbeat").lease
+    tab = page.go("keys?key=heartbeat")
+    edit(tab, "new")
+    kv.keep_alive(lease)
+
+    save_at_level_one(tab)
+
+    tab.locator(".notice").wait_for()
+    assert kv.get("heartbeat").lease == lease
+    tab.get_by_text(f"Level one would detach the key from lease {lease}").wait_for()
 
 
 @pytest.mark.parametrize("level", ["one", "quorum"])

@@ -9,7 +9,7 @@ from kvcluster import faults
 from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import Cluster
 from kvstore.client import Client
-from tests.support.steady import PATIENCE_S, STEADY
+from tests.support.steady import PATIENCE_S, STEADY, wait_for
 from tests.support.web_page import (
     MonitoredPage,
     button,
@@ -227,6 +227,22 @@ def test_page_of_a_node_that_is_cut_off(page: MonitoredPage, cluster: Cluster, k
     tab.locator("dd").get_by_text("pending").wait_for(state="detached")
     assert kv.get_text("k") == "cut off"
     assert [info.ttl_ms is not None for info in kv.list_keys(key="k")] == [True]
+
+
+def test_deleted_value_is_found_without_a_majority(page: MonitoredPage, cluster: Cluster, kv: Client) -> None:
+    kv.put("deleted", "precious")
+    kv.delete("deleted", level="all")
+    tab = page.go("keys?key=deleted")
+    tab.get_by_text("The key does not exist").wait_for()
+    lose_majority(cluster, tab)
+    wait_for(lambda: tab.request.get(f"{page.endpoint}/readyz").status == 503)
+
+    button(tab, "History").click()
+    tab.get_by_role("button", name="View revision").click()
+
+    wait_for_value(tab, "precious")
+    tab.get_by_text("Newer changes may be missing").wait_for()
+    assert "complete" not in selected(tab).inner_text()
 
 
 def test_edit_of_a_pending_write_is_conditional_too(page: MonitoredPage, cluster: Cluster, kv: Client) -> None:

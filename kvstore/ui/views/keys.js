@@ -254,7 +254,7 @@ export function mount(host, parameters) {
   detail.append(nothing());
   problems.append(loading());
   load();
-  if (parameters.key !== undefined) {
+  if (parameters.key) {
     open(decoded(parameters.key));
     reveal();
   }

@@ -86,6 +86,10 @@ export function mount(host, parameters) {
     update(stalled, aborting !== null && whyStalled());
   }
 
+  function showGap(revision) {
+    gap.textContent = `Changes before revision ${count(revision)} may be missing: they are compacted.`;
+  }
+
   async function run(begin) {
     aborting = new AbortController();
     const { signal } = aborting;
@@ -112,6 +116,7 @@ export function mount(host, parameters) {
             // lagged, compacted, closed: resume at the revision that the event names.
             lastId = null;
             next = body.revision;
+            if (event === "compacted") showGap(next);
             showState(`Interrupted (${event}); resuming at revision ${count(next)}.`);
           }
         });
@@ -121,7 +126,7 @@ export function mount(host, parameters) {
         if (error.code === "compacted" && error.body.revision) {
           lastId = null;
           next = error.body.revision;
-          gap.textContent = `Changes before revision ${count(next)} may be missing: they are compacted.`;
+          showGap(next);
         } else if (error.status === 401) {
           showState("Waiting for a login.");
           await new Promise((resolve) => retryLater(error, resolve));
