@@ -1,27 +1,44 @@
 """Checks values, versions and conditions in the clients' history, with the checker that judges real clusters."""
 
+import math
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import Final
 
 from kvjepsen import records
 from kvjepsen.checking import revisions
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.revision_index import RevisionIndex
 from kvjepsen.records import ABSENT, NEVER, UNMET, Operation
-from kvjepsen.simulator.checks import CLOCK_RATE_ERROR, History, RecordedOperation, Violation
+from kvjepsen.simulator.checks import CLOCK_RATE_ERROR, EarlyExpiry, History, RecordedOperation, Violation
 from kvstore.model.commands import MUST_EXIST
 from kvstore.model.results import Receipt
 
+_NANOSECOND_S: Final = 1e-9  # one position, so that an expiry is invoked after its put
 
-def check_registers(history: History) -> None:
-    """Check that each key is a linearizable register, and each read as new as its revision. Raises Violation."""
+
+def check_registers(history: History, allowed: EarlyExpiry | None = None) -> None:
+    """Check that each key is a linearizable register, and each read as new as its revision. Raises Violation.
+
+    `allowed` says from when on keys may have expired early.
+    """
     if Excuse.COPY_LOAD.covers(history.has_lost_log, "registers"):
         return  # no client knows which values the keys were left with
 
+    try:
+        _check(history, early_from_s=math.inf)
+    except Violation:
+        if allowed is None:
+            raise
+        _check(history, allowed.from_s)
+        allowed.excuse.use(case="registers")
+
+
+def _check(history: History, early_from_s: float) -> None:
     sources = {
         operation: recorded
         for recorded in history.operations
-        for operation in _operations(recorded, history.receipts.get(recorded))
+        for operation in _operations(recorded, history.receipts.get(recorded), early_from_s)
         if str(operation.key).encode() not in history.cached_keys
     }
     operations = sorted(sources, key=lambda operation: operation.i)
@@ -43,7 +60,7 @@ def _position(at_s: float) -> int:
     return 2 * round(at_s * 1e9)
 
 
-def _operations(recorded: RecordedOperation, receipt: Receipt | None) -> Iterator[Operation]:
+def _operations(recorded: RecordedOperation, receipt: Receipt | None, early_from_s: float) -> Iterator[Operation]:
     """A request as operations on single keys."""
     invoked = Operation(_position(recorded.began_s), None, 0, "read", recorded.key.decode(), level=recorded.level)
     ended = _position(recorded.at_s) + 1
@@ -77,4 +94,5 @@ def _operations(recorded: RecordedOperation, receipt: Receipt | None) -> Iterato
     yield write
 
     if recorded.ttl_s and write.outcome != "fail":  # its expiry is a delete with an unknown outcome
-        yield replace(invoked, f="delete", i=_position(recorded.began_s + recorded.ttl_s * (1 - CLOCK_RATE_ERROR)))
+        due_s = recorded.began_s + recorded.ttl_s * (1 - CLOCK_RATE_ERROR)
+        yield replace(invoked, f="delete", i=_position(min(due_s, max(early_from_s, recorded.began_s + _NANOSECOND_S))))
