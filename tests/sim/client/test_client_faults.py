@@ -60,7 +60,7 @@ def test_call_fails_only_if_a_load_balancer_keeps_choosing_the_failed_node(in_a_
     problem = simulate(combination, ["consume"])["consume"].problem
 
     if fails:
-        assert "the write was not sent" in problem
+        assert "no leader was elected in time" in problem
     else:
         assert problem is None
 

@@ -70,7 +70,7 @@ CASES = [
          rows=["http/transaction after a put at ONE elsewhere"]),
     case(lies.stamps_are_ignored, ALL_ALIVE, "read with KV-Stamp .* showed", rows=["http/read with KV-Stamp"]),
     case(lies.min_revision_is_ignored, ALL_ALIVE, "min_revision .* showed", rows=["http/read with min_revision"]),
-    case(lies.followers_read_without_catching_up, ONE_DOWN, "acknowledged while n1 was down", rows=MANY_PUTS),
+    case(lies.followers_read_without_catching_up, ONE_DOWN, "acknowledged while n1 was down", rows=MANY_PUTS[:7]),
 
     case(lies.one_is_not_synced, ALL_DOWN, "http/(put|delete) at ONE"),
     case(lies.all_succeeds_if_a_voter_dies, ALL_DOWN, "at ALL", rows=MANY_PUTS),

@@ -351,7 +351,7 @@ def test_etcd_reports_only_the_revoked_lease_of_a_stream_as_expired(site, positi
 
 
 def test_only_the_newest_deleted_ranges_supersede_a_pending_write(key, position):
-    machine = new_machine()
+    machine = small_machine(tombstones_max=BOUND)
     for each in KEYS:
         apply(machine, commands.delete_range(each.encode(), each.encode() + b"z"), at=1_000)
     for state in (machine, load(machine.snapshot())):

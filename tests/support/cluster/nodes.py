@@ -34,7 +34,7 @@ class ExtraNodes:
 
     def start(self, name: str, join: str = "", data_dir: Path | None = None, *flags: str) -> None:
         """Start `name` on its reserved addresses, with these further flags."""
-        command = [sys.executable, "-m", "kvcli", "serve", "--name", name, "--join", join]
+        command = [sys.executable, "-m", "kvcli", "serve", "--name", name, *(["--join", join] if join else [])]
         command += ["--data-dir", str(data_dir or self._directory / name), "--listen-peer", self.peer[name]]
         command += ["--listen", self.http[name].removeprefix("http://")]
         command += flags

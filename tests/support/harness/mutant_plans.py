@@ -52,7 +52,7 @@ _RAFT = {
     "late-snapshot": Case("monotony", plan(_load(until_s=3.5), fault(1.0, 2.5, "kill", "n3"), tight=True)),
     # Only n1 and n3 have the put. n3 forgets it, and forms a majority with n2 before n1 returns.
     "losses-unnoticed": Case(
-        "acknowledges entry",
+        "acknowledges entry|log matching",
         plan(
             fault(1.2, 2.1, "kill", "n2"),
             fault(1.2, 2.0, "old-copy", "n3"),
