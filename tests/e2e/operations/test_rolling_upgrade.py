@@ -32,7 +32,7 @@ from kvstore.errors import (
     UpgradeIncomplete,
 )
 from kvstore.limits import SEGMENT_BYTES, VALUE_BYTES_MAX
-from kvstore.model.features import DEADLINES, LEVEL
+from kvstore.model.features import DEADLINES, HINT_TTL, LEVEL
 from tests.support.commands import ROOT
 from tests.support.releases import (
     RELEASE_0_1,
@@ -581,7 +581,7 @@ async def test_a_recent_release_is_upgraded_under_load(
     async def restart_each_node(version: Cluster, level_after: int) -> None:
         for name in topology.names:
             assert await has_level(client, old_level)
-            assert not load.heartbeats, "an older version could not apply them"
+            assert old_level >= HINT_TTL or not load.heartbeats, "an older version could not apply them"
             await asyncio.to_thread(version.restart, name, 60.0)
             await load.progress()
             await check_reads_at_each_node(client, topology)
