@@ -151,6 +151,18 @@ def test_write_that_waits_behind_the_deletions_goes_to_the_next_leader(backlog):
     assert backlog.run(write).result.status == APPLIED
 
 
+def test_deposed_leader_stops_waiting_for_the_deletions(backlog):
+    run_until_deleting(backlog)
+    leader, follower, _ = leader_and_followers(backlog)
+    barrier = running(backlog, leader)._expiry_barrier
+    wait = barrier.closed
+
+    call(backlog, lambda node: node.transfer_leader(follower, timeout_s=2.0))
+    backlog.run_for(0.01)
+
+    assert (wait.cancelled(), barrier.closed) == (True, None)
+
+
 def test_write_at_level_one_replaces_a_key_that_expired_in_the_downtime(backlog):
     run_until_deleting(backlog)
     write_one(backlog, backlog.leader(), b"last", b"new")
