@@ -14,10 +14,10 @@ from kvjepsen.mutants.expiry import EXPIRY_MUTANTS
 from kvjepsen.mutants.levels import LEVEL_MUTANTS
 from kvjepsen.mutants.reads import READ_MUTANTS
 from kvjepsen.mutants.rules import MUTANTS
-from kvjepsen.simulator.campaigns import deferred_gc, map_in_processes
-from kvjepsen.simulator.generator import make_schedule
-from kvjepsen.simulator.plan import CONSUME, DAMAGE, ROTATION, Schedule
-from kvjepsen.simulator.run import run
+from kvjepsen.simulator.planning.generator import make_schedule
+from kvjepsen.simulator.planning.plan import CONSUME, DAMAGE, ROTATION, Schedule
+from kvjepsen.simulator.running.campaigns import deferred_gc, map_in_processes
+from kvjepsen.simulator.running.run import run
 
 BEYOND_RANDOM_SEARCH: Final = {
     "termless-replies",

@@ -55,7 +55,7 @@ def _measure(runs: list[tuple[int, bool]], paths: Sequence[str]) -> tuple[dict[s
     coverage = _coverage(paths)
     failures = []
     with coverage.collect():
-        from kvjepsen.simulator.campaigns import campaign, replay_command
+        from kvjepsen.simulator.running.campaigns import campaign, replay_command
 
         for seed, members in runs:
             (result,) = campaign([seed], members=members)

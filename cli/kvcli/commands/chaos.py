@@ -23,8 +23,8 @@ from kvjepsen import limits
 from kvstore.util.install_hints import install_command
 
 if TYPE_CHECKING:
-    from kvjepsen.simulator.campaigns import Totals
-    from kvjepsen.simulator.run import Result
+    from kvjepsen.simulator.running.campaigns import Totals
+    from kvjepsen.simulator.running.run import Result
 
 VIOLATED: Final = 1
 _REPLAY_COMMANDS_MAX: Final = 10
@@ -98,7 +98,7 @@ def simulate(
     Every guarantee is checked after every step. Many runs also have Redis clients. The same seed gives the same run.
     Exit code 0 if all guarantees held, otherwise 1. After Ctrl-C the results so far are printed.
     """
-    from kvjepsen.simulator.campaigns import Totals, campaign
+    from kvjepsen.simulator.running.campaigns import Totals, campaign
     from kvstore.redis import lua
 
     mutants, run_seed = _choose_simulator(workers, services, deployments, traffic, mutant)
@@ -209,19 +209,19 @@ def _choose_simulator(
     The function is None for the store's simulator, which a campaign runs by default.
     """
     if workers:
-        from kvjepsen.simulator.workers import MUTANTS, simulate_workers
+        from kvjepsen.simulator.running.workers import MUTANTS, simulate_workers
 
         return MUTANTS, partial(simulate_workers, mutant=mutant)
     if services:
-        from kvjepsen.simulator.fleet import MUTANTS, simulate_services
+        from kvjepsen.simulator.platform.fleet import MUTANTS, simulate_services
 
         return MUTANTS, partial(simulate_services, mutant=mutant)
     if deployments:
-        from kvjepsen.simulator.deployments import MUTANTS, simulate_deployments
+        from kvjepsen.simulator.platform.deployments import MUTANTS, simulate_deployments
 
         return MUTANTS, partial(simulate_deployments, mutant=mutant)
     if traffic:
-        from kvjepsen.simulator.traffic import MUTANTS, simulate_traffic
+        from kvjepsen.simulator.platform.traffic import MUTANTS, simulate_traffic
 
         return MUTANTS, partial(simulate_traffic, mutant=mutant)
 
@@ -262,7 +262,7 @@ def _print_totals(totals: "Totals", seconds: float, *, interrupted: bool = False
 
 def _explain(totals: "Totals", directory: Path, members: bool, mutant: str | None) -> None:
     """Write a report for the first failed seed, and list the others."""
-    from kvjepsen.simulator.campaigns import write_report
+    from kvjepsen.simulator.running.campaigns import write_report
 
     first = min(totals.failures, key=lambda result: result.seed)
     path = write_report(first.seed, directory, members=members, mutant=mutant)
@@ -272,7 +272,7 @@ def _explain(totals: "Totals", directory: Path, members: bool, mutant: str | Non
 
 def _print_replay_commands(totals: "Totals", members: bool, mutant: str | None) -> None:
     """Print the commands that reproduce the failures."""
-    from kvjepsen.simulator.campaigns import replay_command
+    from kvjepsen.simulator.running.campaigns import replay_command
 
     for result in sorted(totals.failures, key=lambda result: result.seed)[:_REPLAY_COMMANDS_MAX]:
         output.message(replay_command(result.seed, members=members, mutant=mutant))

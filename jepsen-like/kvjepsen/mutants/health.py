@@ -1,6 +1,7 @@
 """Mutants that misjudge a node's health, or leave a healthy majority without a leader that can commit.
 
-Only gray faults and long turns show them (`kvjepsen.simulator.liveness`, `kvjepsen.simulator.invariants.long_turns`).
+Only gray faults and long turns show them (`kvjepsen.simulator.workloads.liveness`,
+`kvjepsen.simulator.invariants.long_turns`).
 """
 
 from unittest import mock

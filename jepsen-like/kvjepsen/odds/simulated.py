@@ -25,10 +25,10 @@ from kvjepsen.odds.scheduler import remaining_trials
 from kvjepsen.odds.trials import NoResponse, run_trial, wait_healthy
 from kvjepsen.odds.write import ATTEMPT_ERRORS, Attempt, failed_attempt
 from kvjepsen.run.setup import SetupFailed, setting_up
-from kvjepsen.simulator.campaigns import deferred_gc, map_in_processes
+from kvjepsen.simulator.environment.protocols import ProtocolHosts
 from kvjepsen.simulator.invariants.raft import observe_processes
-from kvjepsen.simulator.protocols import ProtocolHosts
 from kvjepsen.simulator.redis.environment import deterministic
+from kvjepsen.simulator.running.campaigns import deferred_gc, map_in_processes
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, LocalError
 from kvstore.model.commands import IdempotencyToken
 from kvstore.model.primitives import Level

@@ -1,7 +1,12 @@
 """The simulator: whole clusters on virtual time, with clients, faults and checks that a seed determines.
 
-`checks`, `registers` and `level_one` judge what clients saw. `invariants` looks into nodes and the log.
-`checking.excuses` has what either may let pass. A client may read a fact from a node to narrow an excuse.
+`planning` draws the plan of a seed, and `running` carries it out. `workloads`, `redis`, `odd_requests` and `probers`
+send requests, amid `faults` and an operator's `procedures`, to nodes in a simulated `environment`.
+
+`checks` judges what clients saw. `invariants` looks into nodes and the log. `kvjepsen.checking.excuses` has what either
+may let pass. A client may read a fact from a node to narrow an excuse.
+
+`platform` has simulations of its own, for the platform for services.
 
 This package may import `mutants` and `kvstore.testing`.
 """

@@ -36,7 +36,7 @@ def test_only_modules_for_the_platform_fail_to_load(no_platform: dict[str, str],
         "kvcli.fleet.deploy_request",
         "kvcli.fleet.log_following",
         *(
-            f"kvjepsen.simulator.{name}"
+            f"kvjepsen.simulator.platform.{name}"
             for name in ("deployments", "fleet", "haproxy", "loaded_hosts", "machines", "traffic")
         ),
     ]

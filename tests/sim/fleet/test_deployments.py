@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvjepsen.simulator.deployments import MUTANTS, simulate_deployments
+from kvjepsen.simulator.platform.deployments import MUTANTS, simulate_deployments
 
 pytestmark = pytest.mark.long
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvfleet.registry import agent as agents
-from kvjepsen.simulator.fleet import MUTANTS, Hosts, Violation, simulate_services
+from kvjepsen.simulator.platform.fleet import MUTANTS, Hosts, Violation, simulate_services
 from kvstore.errors import DeadlineExceeded, NotFound
 from kvstore.model import commands
 from kvstore.model.settings import SESSION_WINDOW_MS

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvjepsen.simulator.traffic import SCENARIO_MUTANTS, simulate_traffic
+from kvjepsen.simulator.platform.traffic import SCENARIO_MUTANTS, simulate_traffic
 
 pytestmark = pytest.mark.long
 

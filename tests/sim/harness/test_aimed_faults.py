@@ -3,10 +3,10 @@
 from pathlib import Path
 
 import kvstore
-from kvjepsen.simulator.generator import make_schedule
-from kvjepsen.simulator.plan import LEADER, SOURCE, START, AimedFault, PlannedFault, Schedule
-from kvjepsen.simulator.run import Run
-from kvjepsen.simulator.shrink import shrink
+from kvjepsen.simulator.planning.generator import make_schedule
+from kvjepsen.simulator.planning.plan import LEADER, SOURCE, START, AimedFault, PlannedFault, Schedule
+from kvjepsen.simulator.running.run import Run
+from kvjepsen.simulator.running.shrink import shrink
 from kvstore.testing.cluster import silence_logs
 
 PLAN = Schedule(seed=1, tight=False, nodes=("n1", "n2", "n3"), spares=(), faults=(), clients=())

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from kvjepsen.simulator import campaigns, run
-from kvjepsen.simulator.plan import Schedule
+from kvjepsen.simulator.planning.plan import Schedule
+from kvjepsen.simulator.running import campaigns, run
 
 
 @pytest.fixture(autouse=True)

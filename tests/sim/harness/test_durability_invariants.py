@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from kvjepsen.simulator.checks import History
+from kvjepsen.simulator.checks.history import History
 from kvjepsen.simulator.invariants.nodes import check_level_all
 from kvjepsen.simulator.invariants.raft import observe_processes
 from kvstore.node.hinted.hints import HintLog

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvjepsen.simulator.run import run
+from kvjepsen.simulator.running.run import run
 from tests.support.harness.plans import THREE, fault, get, plan, put
 
 

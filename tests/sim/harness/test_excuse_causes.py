@@ -7,14 +7,14 @@ import pytest
 
 from kvjepsen.checking.excuses import counting_excuses
 from kvjepsen.records import Operation
-from kvjepsen.simulator.checks import History, InjectedFaults, Violation
-from kvjepsen.simulator.generator import make_schedule
+from kvjepsen.simulator.checks.history import History, InjectedFaults, Violation
 from kvjepsen.simulator.invariants.log import LogInvariants
 from kvjepsen.simulator.invariants.nodes import check_level_all
 from kvjepsen.simulator.invariants.order import check_last_writes
 from kvjepsen.simulator.invariants.replay import CommittedLog
-from kvjepsen.simulator.order import OrderClient, RequestSequence
-from kvjepsen.simulator.plan import PlannedFault
+from kvjepsen.simulator.planning.generator import make_schedule
+from kvjepsen.simulator.planning.plan import PlannedFault
+from kvjepsen.simulator.workloads.order import OrderClient, RequestSequence
 from kvstore.model import settings
 from kvstore.state.contents import Contents
 from kvstore.state.ordering.delete_marks import DeleteMarks

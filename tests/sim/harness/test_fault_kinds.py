@@ -4,7 +4,7 @@ import pytest
 
 from kvjepsen.simulator.faults.kinds import KINDS
 from kvjepsen.simulator.faults.processes import Kill
-from kvjepsen.simulator.generator import make_schedule
+from kvjepsen.simulator.planning.generator import make_schedule
 from tests.support.harness.plans import problem_of
 
 
@@ -24,7 +24,7 @@ def without_meteors(plan):
 
 def test_new_kind_changes_no_other_part_of_a_plan(monkeypatch):
     before = [make_schedule(seed, operations=2) for seed in range(50)]
-    monkeypatch.setattr("kvjepsen.simulator.generator.KINDS", {Meteor.name: Meteor, **KINDS})
+    monkeypatch.setattr("kvjepsen.simulator.planning.generator.KINDS", {Meteor.name: Meteor, **KINDS})
     after = [make_schedule(seed, operations=2) for seed in range(50)]
 
     assert any(plan.has_fault(Meteor.name) for plan in after)

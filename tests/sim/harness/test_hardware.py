@@ -6,8 +6,8 @@ from contextlib import closing
 
 import pytest
 
-from kvjepsen.simulator.generator import make_schedule
-from kvjepsen.simulator.hardware import Hardware
+from kvjepsen.simulator.environment.hardware import Hardware
+from kvjepsen.simulator.planning.generator import make_schedule
 from kvstore.model.primitives import Level
 from kvstore.testing import SimCluster
 from kvstore.testing.loop import SimLoop, VirtualTime

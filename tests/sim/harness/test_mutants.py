@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from kvjepsen.mutants.rules import MUTANTS
-from kvjepsen.simulator.knobs import knobs_set
+from kvjepsen.simulator.environment.knobs import knobs_set
 from kvjepsen.simulator.redis.environment import deterministic
 from kvstore.errors import StorageFull, WrongType
 from kvstore.model import commands, steps

@@ -3,7 +3,7 @@
 import pytest
 
 from kvjepsen.simulator.invariants.log import LogInvariants
-from kvjepsen.simulator.run import Run, run
+from kvjepsen.simulator.running.run import Run, run
 from kvstore.state.effects import operations
 from tests.support.harness.mutant_plans import CASES
 from tests.support.harness.plans import plan, problem_of, put

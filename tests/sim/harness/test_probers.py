@@ -9,12 +9,12 @@ import pytest
 
 from kvjepsen.simulator import probers
 from kvjepsen.simulator.faults.disks import BulkWrites
-from kvjepsen.simulator.generator import make_schedule
-from kvjepsen.simulator.plan import PlannedFault, Schedule, Shape
+from kvjepsen.simulator.planning.generator import make_schedule
+from kvjepsen.simulator.planning.plan import PlannedFault, Schedule, Shape
 from kvjepsen.simulator.probers import permissions
 from kvjepsen.simulator.probers.forbidden_requests import REQUESTS_BY_VERB, Target
 from kvjepsen.simulator.probers.removals import RemovalProber
-from kvjepsen.simulator.run import run
+from kvjepsen.simulator.running.run import run
 from kvstore.auth import Authenticator
 from kvstore.model import commands
 from kvstore.model.auth import ADMIN, DELETE, NAMES, Rights
@@ -50,7 +50,7 @@ RESTARTS = [
 @pytest.fixture(autouse=True)
 def without_inner_invariants(monkeypatch):
     """They would find some of these bugs before the prober does."""
-    monkeypatch.setattr("kvjepsen.simulator.run.observe_processes", lambda _cluster: None)
+    monkeypatch.setattr("kvjepsen.simulator.running.run.observe_processes", lambda _cluster: None)
 
 
 def check_detection(names, faults, bug, problem, **knobs):

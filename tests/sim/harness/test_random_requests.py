@@ -10,8 +10,8 @@ from unittest import mock
 
 import pytest
 
-from kvjepsen.simulator.generator import make_schedule
-from kvjepsen.simulator.run import run
+from kvjepsen.simulator.planning.generator import make_schedule
+from kvjepsen.simulator.running.run import run
 from kvstore.auth import Authenticator
 from kvstore.errors import DeadlineExceeded, KvError
 from kvstore.http import parse
@@ -26,7 +26,8 @@ pytestmark = pytest.mark.long
 
 def test_a_seed_gives_one_trace_in_every_process():
     seeds = list(islice((seed for seed in range(500) if make_schedule(seed).has_random_requests), 6))
-    code = f"from kvjepsen.simulator.run import simulate\nfor seed in {seeds[::-1]}: print(simulate(seed).trace_hash)"
+    code = "from kvjepsen.simulator.running.run import simulate\n"
+    code += f"for seed in {seeds[::-1]}: print(simulate(seed).trace_hash)"
     environment = {**os.environ, "PYTHONPATH": SOURCES, "PYTHONHASHSEED": "7"}
     other = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=True)
     results = [run(make_schedule(seed)) for seed in seeds]

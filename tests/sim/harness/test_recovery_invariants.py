@@ -5,10 +5,10 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.invariants import recovery
-from kvjepsen.simulator.plan import DAMAGE, PUT, Operation, Schedule
-from kvjepsen.simulator.run import run
+from kvjepsen.simulator.planning.plan import DAMAGE, PUT, Operation, Schedule
+from kvjepsen.simulator.running.run import run
 from kvstore.encryption.envelope import NO_KEYS
 from kvstore.node.recovery import log_replay, survivors
 from kvstore.node.recovery.survivors import Unrecoverable

@@ -14,8 +14,8 @@ from kvjepsen.simulator import invariants
 from kvjepsen.simulator.faults.nemesis import SimNemesis
 from kvjepsen.simulator.invariants import derived_state, durability, elections, raft, replication, staleness
 from kvjepsen.simulator.invariants.membership import MembershipRules
-from kvjepsen.simulator.plan import PlannedFault
-from kvjepsen.simulator.requests import try_request, try_write
+from kvjepsen.simulator.planning.plan import PlannedFault
+from kvjepsen.simulator.workloads.requests import try_request, try_write
 from kvstore import limits
 from kvstore.model import auth, commands
 from kvstore.model.primitives import Level

@@ -7,9 +7,9 @@ from unittest import mock
 import pytest
 
 from kvjepsen.simulator.faults.members import MEMBER_CHANGES
-from kvjepsen.simulator.generator import make_schedule
-from kvjepsen.simulator.plan import FOUNDED, RECOVERED, RESTORED, PlannedFault, Schedule, Shape
-from kvjepsen.simulator.run import Run, run
+from kvjepsen.simulator.planning.generator import make_schedule
+from kvjepsen.simulator.planning.plan import FOUNDED, RECOVERED, RESTORED, PlannedFault, Schedule, Shape
+from kvjepsen.simulator.running.run import Run, run
 from kvstore.node.lineage import LineageGuard
 from kvstore.node.recovery import log_replay
 from kvstore.testing.cluster import PORT, silence_logs

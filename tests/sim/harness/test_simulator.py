@@ -12,17 +12,17 @@ from types import SimpleNamespace
 import pytest
 
 from kvjepsen.mutants.rules import TRIGGERS
-from kvjepsen.simulator.campaigns import campaign, deferred_gc, write_report
 from kvjepsen.simulator.faults.disks import SlowSync
 from kvjepsen.simulator.faults.nemesis import SimNemesis
 from kvjepsen.simulator.faults.network import CutLink
-from kvjepsen.simulator.generator import make_schedule
 from kvjepsen.simulator.invariants.redis import _repeated_after_ms
 from kvjepsen.simulator.invariants.replay import CommittedLog
-from kvjepsen.simulator.plan import FOLLOWER, PUT, RESTORED, Operation, PlannedFault, Schedule, Shape
-from kvjepsen.simulator.run import Result, Run, run, simulate
-from kvjepsen.simulator.shrink import shrink
-from kvjepsen.simulator.workers import run_with_workers
+from kvjepsen.simulator.planning.generator import make_schedule
+from kvjepsen.simulator.planning.plan import FOLLOWER, PUT, RESTORED, Operation, PlannedFault, Schedule, Shape
+from kvjepsen.simulator.running.campaigns import campaign, deferred_gc, write_report
+from kvjepsen.simulator.running.run import Result, Run, run, simulate
+from kvjepsen.simulator.running.shrink import shrink
+from kvjepsen.simulator.running.workers import run_with_workers
 from kvstore.errors import MembersUnreachable
 from kvstore.model import commands
 from kvstore.model.membership import Configuration, Member
@@ -64,8 +64,8 @@ def test_a_seed_gives_the_same_plan_and_a_plan_the_same_history_in_every_process
     probed = MIXED_PLAN._replace(probers=True)
     *drawn, trace_hash = in_another_process(
         "from math import inf",
-        "from kvjepsen.simulator.plan import Operation, PlannedFault, Schedule, Shape",
-        "from kvjepsen.simulator.run import make_schedule, run",
+        "from kvjepsen.simulator.planning.plan import Operation, PlannedFault, Schedule, Shape",
+        "from kvjepsen.simulator.running.run import make_schedule, run",
         "for seed in range(10): print(make_schedule(seed, members=True))",
         f"print(run({probed}).trace_hash)",
     )
@@ -77,7 +77,7 @@ def test_a_seed_gives_the_same_plan_and_a_plan_the_same_history_in_every_process
 @pytest.mark.long
 def test_the_same_seed_gives_the_same_history_in_every_process():
     hashes = in_another_process(
-        "from kvjepsen.simulator.campaigns import campaign",
+        "from kvjepsen.simulator.running.campaigns import campaign",
         "for result in campaign(range(4), members=True): print(result.trace_hash)",
     )
     assert hashes == [result.trace_hash for result in campaign(range(4), members=True)]
@@ -302,7 +302,7 @@ def test_failing_plan_shrinks_and_still_fails():
 
 
 def test_failure_report_has_replay_command_and_trace(tmp_path, monkeypatch):
-    monkeypatch.setattr("kvjepsen.simulator.campaigns.make_schedule", lambda *_, **__: HELD_PLAN)
+    monkeypatch.setattr("kvjepsen.simulator.running.campaigns.make_schedule", lambda *_, **__: HELD_PLAN)
     path = write_report(0, tmp_path, mutant="hold-ignored", runs_max=5)
     text = path.read_text(encoding="utf-8")
 
@@ -537,7 +537,7 @@ def test_member_of_an_earlier_founding_is_replaced_after_an_old_copy_of_a_disk()
 
 
 def test_time_to_recover_counts_from_the_last_of_many_queued_replacements(monkeypatch):
-    monkeypatch.setattr("kvjepsen.simulator.run.HEAL_S_MAX", 5.0)
+    monkeypatch.setattr("kvjepsen.simulator.running.run.HEAL_S_MAX", 5.0)
     simulation = Run(
         Schedule(
             seed=1,

@@ -6,9 +6,9 @@ from unittest import mock
 import pytest
 import structlog
 
-from kvjepsen.simulator.logged_errors import failing_on_logged_exceptions
-from kvjepsen.simulator.plan import BACKUPS, PUT, Operation, Schedule
-from kvjepsen.simulator.run import run
+from kvjepsen.simulator.checks.logged_errors import failing_on_logged_exceptions
+from kvjepsen.simulator.planning.plan import BACKUPS, PUT, Operation, Schedule
+from kvjepsen.simulator.running.run import run
 from kvstore.node.recovery.backup_directory import BackupDirectory
 from kvstore.node.recovery.snapshots import Compaction
 from kvstore.storage.snapshots import SnapshotWriter

@@ -6,8 +6,8 @@ import pytest
 
 from kvjepsen.simulator.faults.gray import GRAY_FAULTS, GRAY_S, with_gray_faults
 from kvjepsen.simulator.faults.nemesis import SimNemesis
-from kvjepsen.simulator.plan import PlannedFault, Schedule
-from kvjepsen.simulator.run import run
+from kvjepsen.simulator.planning.plan import PlannedFault, Schedule
+from kvjepsen.simulator.running.run import run
 from kvstore.errors import DeadlineExceeded, KvError
 from kvstore.testing import SimCluster
 from tests.support.store.sim_levels import (

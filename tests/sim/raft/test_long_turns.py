@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvjepsen.simulator.requests import try_write
+from kvjepsen.simulator.workloads.requests import try_write
 from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.model import commands, steps

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from kvjepsen.mutants.rules import MUTANTS
-from kvjepsen.simulator.plan import APPEND, PUT, Operation, PlannedFault, Schedule
-from kvjepsen.simulator.run import Run
+from kvjepsen.simulator.planning.plan import APPEND, PUT, Operation, PlannedFault, Schedule
+from kvjepsen.simulator.running.run import Run
 from kvstore.testing.cluster import silence_logs
 
 # n1 and n3 commit without n2. Then n1 dies and n3 forgets, so n2 and n3 elect a leader that has none of those entries.

@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from kvjepsen.simulator.invariants.eviction import EvictionWorkload
+from kvjepsen.simulator.workloads.eviction import EvictionWorkload
 from kvstore.errors import UpgradeIncomplete
 from kvstore.model import commands, steps
 from kvstore.model.primitives import Level

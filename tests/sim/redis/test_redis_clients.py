@@ -7,13 +7,13 @@ from unittest import mock
 
 import pytest
 
-from kvjepsen.simulator.generator import make_schedule
-from kvjepsen.simulator.plan import PlannedFault
+from kvjepsen.simulator.planning.generator import make_schedule
+from kvjepsen.simulator.planning.plan import PlannedFault
 from kvjepsen.simulator.redis.plan import CHANCES, RANDOM_REQUESTS
 from kvjepsen.simulator.redis.run import WORKLOADS
-from kvjepsen.simulator.run import run
-from kvjepsen.simulator.shrink import shrink
-from kvjepsen.simulator.workers import WorkersRun
+from kvjepsen.simulator.running.run import run
+from kvjepsen.simulator.running.shrink import shrink
+from kvjepsen.simulator.running.workers import WorkersRun
 from kvstore.model.steps import Push
 from kvstore.node.datatypes.queues import Handouts, Waiters
 from kvstore.node.health.health import UnavailableListeners
@@ -64,8 +64,8 @@ def test_a_seed_gives_one_trace_in_every_process(seeds):
     results = [run(each) for each in plans]
     code = (
         "from math import inf\n"
-        "from kvjepsen.simulator.plan import PlannedFault, Schedule, Shape\n"
-        "from kvjepsen.simulator.run import run\n"
+        "from kvjepsen.simulator.planning.plan import PlannedFault, Schedule, Shape\n"
+        "from kvjepsen.simulator.running.run import run\n"
         f"for plan in reversed({plans}):\n"
         "    print(run(plan).trace_hash)"
     )

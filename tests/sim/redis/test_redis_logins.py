@@ -11,12 +11,12 @@ from unittest import mock
 
 import pytest
 
-from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.redis.client import Command, Connection, Failure, Reply
 from kvjepsen.simulator.redis.run import WORKLOADS
 from kvjepsen.simulator.redis.workload import Workload
-from kvjepsen.simulator.run import Run
-from kvjepsen.simulator.workers import WorkersRun
+from kvjepsen.simulator.running.run import Run
+from kvjepsen.simulator.running.workers import WorkersRun
 from kvstore import limits
 from kvstore.auth import passwords
 from kvstore.errors import KvError

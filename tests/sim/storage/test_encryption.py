@@ -4,8 +4,8 @@ from contextlib import closing
 
 import pytest
 
-from kvjepsen.simulator.plan import ENCRYPTION, ROTATION
-from kvjepsen.simulator.run import run
+from kvjepsen.simulator.planning.plan import ENCRYPTION, ROTATION
+from kvjepsen.simulator.running.run import run
 from kvstore import limits
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import DATA_DIR, silence_logs

@@ -9,8 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvjepsen.simulator.knobs import knobs_set
-from kvjepsen.simulator.small_disks import MIB, SCALED_LIMITS
+from kvjepsen.simulator.environment.knobs import knobs_set
+from kvjepsen.simulator.workloads.small_disks import MIB, SCALED_LIMITS
 from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.model import commands

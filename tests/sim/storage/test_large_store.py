@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from kvjepsen.simulator.run import simulate
+from kvjepsen.simulator.running.run import simulate
 from kvstore import limits
 from kvstore.encryption.envelope import Vault
 from kvstore.model import commands

@@ -2,9 +2,9 @@
 
 import pytest
 
-from kvjepsen.simulator.generator import make_schedule
-from kvjepsen.simulator.plan import ENCRYPTION, SmallDisks
-from kvjepsen.simulator.run import run
+from kvjepsen.simulator.planning.generator import make_schedule
+from kvjepsen.simulator.planning.plan import ENCRYPTION, SmallDisks
+from kvjepsen.simulator.running.run import run
 from kvstore.storage.journal import Journal
 from tests.support.harness.plans import THREE, plan, problem_of
 

@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from kvjepsen.simulator.protocols import ProtocolHosts
+from kvjepsen.simulator.environment.protocols import ProtocolHosts
 from kvjepsen.simulator.redis.client import Failure
 from kvstore.etcd.records import LEASES_FROM
 from kvstore.model import commands

@@ -9,8 +9,8 @@ from unittest import mock
 import pytest
 
 from kvjepsen.simulator.faults.copies import DISK_COPIES
-from kvjepsen.simulator.generator import make_schedule
-from kvjepsen.simulator.run import Run
+from kvjepsen.simulator.planning.generator import make_schedule
+from kvjepsen.simulator.running.run import Run
 from kvstore.errors import MembershipRefused, NotAVoter
 from kvstore.model import commands
 from kvstore.node.health import divergence

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvjepsen.simulator.workers import MUTANTS, run_with_workers, simulate_workers
+from kvjepsen.simulator.running.workers import MUTANTS, run_with_workers, simulate_workers
 from kvstore import limits
 from kvstore.errors import AuthChanged, DeadlineExceeded, NoLeader, NoQuorum
 from kvstore.model import auth, commands

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvjepsen.simulator.knobs import SIZES, knobs_set
+from kvjepsen.simulator.environment.knobs import SIZES, knobs_set
 from kvjepsen.simulator.redis.client import Failure
 from kvjepsen.simulator.redis.environment import deterministic
 from kvstore import limits

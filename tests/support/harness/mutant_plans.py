@@ -2,7 +2,17 @@
 
 from typing import NamedTuple
 
-from kvjepsen.simulator.plan import APPEND, CONSUME, DELETE, FOLLOWER, LEADER, SOURCE, AimedFault, Schedule, Shape
+from kvjepsen.simulator.planning.plan import (
+    APPEND,
+    CONSUME,
+    DELETE,
+    FOLLOWER,
+    LEADER,
+    SOURCE,
+    AimedFault,
+    Schedule,
+    Shape,
+)
 from tests.support.harness.plans import FIVE, THREE, fault, get, lead, plan, put, request
 
 

@@ -1,8 +1,8 @@
 """Plans for the simulator that a test writes down. Their seed decides only timing, and what random workloads send."""
 
-from kvjepsen.simulator.campaigns import deferred_gc
-from kvjepsen.simulator.plan import GET, PUT, Operation, PlannedFault, Schedule
-from kvjepsen.simulator.run import run
+from kvjepsen.simulator.planning.plan import GET, PUT, Operation, PlannedFault, Schedule
+from kvjepsen.simulator.running.campaigns import deferred_gc
+from kvjepsen.simulator.running.run import run
 
 THREE = ("n1", "n2", "n3")
 FIVE = (*THREE, "n4", "n5")

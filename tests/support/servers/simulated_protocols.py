@@ -3,7 +3,7 @@
 import json
 import random
 
-from kvjepsen.simulator.protocols import ProtocolHosts
+from kvjepsen.simulator.environment.protocols import ProtocolHosts
 from kvstore.client import AsyncClient
 from kvstore.client.retry import Pacing
 from kvstore.client.transport import Request

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 from kvcli.commands.chaos_run import print_excuses
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.run import Result
+from kvjepsen.simulator.running.run import Result
 from tests.support.cli.command_tree import kv
 from tests.support.harness.chaos_runs import write_run
 
@@ -19,7 +19,7 @@ def test_interrupted_simulation_has_not_passed(monkeypatch):
 
 def test_summary_of_a_simulation_counts_the_excuses(monkeypatch):
     result = Result(seed=0, problem=None, trace_hash="", simulated_s=1.0, excuses={"lost_disk": 3})
-    monkeypatch.setattr("kvjepsen.simulator.campaigns.simulate", Mock(return_value=result))
+    monkeypatch.setattr("kvjepsen.simulator.running.campaigns.simulate", Mock(return_value=result))
     _, shown = kv("chaos", "simulate", "--seeds", "2")
     assert " ".join(shown.split()).endswith(
         "docs/internals/consistency.md#exceptions-at-level-one 6 write at one lost with its disk"
@@ -31,7 +31,7 @@ def test_summary_of_a_simulation_counts_the_excuses(monkeypatch):
 
 def test_summary_lists_limits_apart_from_skipped_checks(monkeypatch):
     result = Result(seed=0, problem=None, trace_hash="", simulated_s=1.0, excuses={"copy_load": 8, "old_role": 3})
-    monkeypatch.setattr("kvjepsen.simulator.campaigns.simulate", Mock(return_value=result))
+    monkeypatch.setattr("kvjepsen.simulator.running.campaigns.simulate", Mock(return_value=result))
 
     _, shown = kv("chaos", "simulate", "--seeds", "1")
 

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from kvcli import main
 from kvjepsen import crashloop, directed
 from kvjepsen.run.plan import read_scenario
-from kvjepsen.simulator.campaigns import write_report
+from kvjepsen.simulator.running.campaigns import write_report
 
 ODDS = "odds --nodes 1 --simulate --jobs 1"
 RUN_FOLDER = f"split-{read_scenario('split', {}).seed}"

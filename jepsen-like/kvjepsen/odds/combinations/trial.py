@@ -24,7 +24,7 @@ from kvjepsen.odds.simulated import SIMULATION_ERRORS
 from kvjepsen.odds.write import ATTEMPT_ERRORS, failed_attempt
 from kvjepsen.run.setup import SetupFailed
 from kvjepsen.simulator.invariants.raft import observe_processes
-from kvjepsen.simulator.liveness import ADMIT_S
+from kvjepsen.simulator.workloads.liveness import ADMIT_S
 from kvstore.model.primitives import Level
 from kvstore.raft.context import RaftSettings
 from kvstore.testing import InvariantBroken, SimCluster

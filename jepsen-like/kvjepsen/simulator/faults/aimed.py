@@ -10,7 +10,7 @@ from typing import Final
 
 from kvjepsen.simulator.faults.base import FaultKind
 from kvjepsen.simulator.faults.processes import Crash
-from kvjepsen.simulator.plan import FAULT_PHASE_S, START, AimedFault
+from kvjepsen.simulator.planning.plan import FAULT_PHASE_S, START, AimedFault
 
 _EVENT_WEIGHTS: Final = {
     "election": 1,

@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import ClassVar, Final
 
-from kvjepsen.simulator.checks import DiskRollback
-from kvjepsen.simulator.clocks import ClockJumps
-from kvjepsen.simulator.plan import FAULT_PHASE_S, PlannedFault, Schedule
+from kvjepsen.simulator.checks.history import DiskRollback
+from kvjepsen.simulator.environment.clocks import ClockJumps
+from kvjepsen.simulator.planning.plan import FAULT_PHASE_S, PlannedFault, Schedule
 from kvjepsen.simulator.procedures.members import MemberChanges
 from kvstore.testing import SimCluster
 from kvstore.util.tasks import Tasks

@@ -7,7 +7,7 @@ from kvjepsen.simulator.faults.disks import FULL_DISKS, BulkWrites
 from kvjepsen.simulator.faults.leadership import Outage, Transfer
 from kvjepsen.simulator.faults.network import LatencySpikes, OneWay, Reset
 from kvjepsen.simulator.faults.processes import Blackout, Pause
-from kvjepsen.simulator.plan import FAULT_PHASE_S, PlannedFault, Schedule
+from kvjepsen.simulator.planning.plan import FAULT_PHASE_S, PlannedFault, Schedule
 
 
 def _draw_start_s(rng: random.Random) -> float:

@@ -4,10 +4,10 @@ import random
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from kvjepsen.simulator.checks import DiskRollback
+from kvjepsen.simulator.checks.history import DiskRollback
 from kvjepsen.simulator.faults.base import FaultKind, SharedFaultState
 from kvjepsen.simulator.faults.processes import Kill
-from kvjepsen.simulator.plan import PlannedFault, Schedule
+from kvjepsen.simulator.planning.plan import PlannedFault, Schedule
 from kvstore.testing import SimCluster
 from kvstore.testing.disk import SimDisk
 

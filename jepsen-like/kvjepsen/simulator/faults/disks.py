@@ -8,8 +8,8 @@ from typing import ClassVar, Final
 
 from kvjepsen.simulator.faults.base import OUTLASTS_AN_ELECTION_S, UNLIMITED_BYTES, FaultKind, TimingFault
 from kvjepsen.simulator.faults.processes import HostFault
-from kvjepsen.simulator.plan import SOURCE, PlannedFault, Schedule
-from kvjepsen.simulator.requests import try_write
+from kvjepsen.simulator.planning.plan import SOURCE, PlannedFault, Schedule
+from kvjepsen.simulator.workloads.requests import try_write
 from kvstore.model import commands
 
 

@@ -1,4 +1,4 @@
-"""Draws gray faults. They outlast all others, so that `kvjepsen.simulator.liveness` knows which nodes are healthy."""
+"""Draws gray faults. They outlast all others, so that `workloads.liveness` knows which nodes are healthy."""
 
 import random
 from typing import Final
@@ -9,7 +9,7 @@ from kvjepsen.simulator.faults.disks import DiskStaysFull, HungDisk
 from kvjepsen.simulator.faults.leadership import Outage
 from kvjepsen.simulator.faults.network import CannotDial, CutLink, FallsBehind, OneWay, SlowLink
 from kvjepsen.simulator.faults.processes import Blackout
-from kvjepsen.simulator.plan import FAULT_PHASE_S, FOLLOWER, LEADER, OTHER_FOLLOWER, PlannedFault, Schedule
+from kvjepsen.simulator.planning.plan import FAULT_PHASE_S, FOLLOWER, LEADER, OTHER_FOLLOWER, PlannedFault, Schedule
 
 _Targets = tuple[str, ...]
 # (weight, faults that are injected together). Each leaves a healthy, connected majority.

@@ -7,8 +7,8 @@ from typing import ClassVar, Final
 
 from kvjepsen.simulator.faults.base import FaultKind, PairFault
 from kvjepsen.simulator.faults.processes import Power
-from kvjepsen.simulator.plan import PAIR, PlannedFault, Schedule
-from kvjepsen.simulator.requests import try_write
+from kvjepsen.simulator.planning.plan import PAIR, PlannedFault, Schedule
+from kvjepsen.simulator.workloads.requests import try_write
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
 from kvstore.model import commands
 from kvstore.testing import SimCluster

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import ClassVar, Final
 
 from kvjepsen.simulator.faults.base import OUTLASTS_AN_ELECTION_S, FaultKind
-from kvjepsen.simulator.plan import FAULT_PHASE_S, PAIR, PlannedFault, Schedule
+from kvjepsen.simulator.planning.plan import FAULT_PHASE_S, PAIR, PlannedFault, Schedule
 
 
 class _MemberChange(FaultKind):

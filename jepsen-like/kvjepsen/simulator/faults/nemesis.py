@@ -10,7 +10,7 @@ from kvjepsen.simulator.faults.base import SharedFaultState
 from kvjepsen.simulator.faults.kinds import KINDS
 from kvjepsen.simulator.faults.members import Add
 from kvjepsen.simulator.faults.processes import Crash
-from kvjepsen.simulator.plan import ALL, LEADER, ROLES, SOURCE, START, AimedFault, PlannedFault
+from kvjepsen.simulator.planning.plan import ALL, LEADER, ROLES, SOURCE, START, AimedFault, PlannedFault
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SimProcess
 

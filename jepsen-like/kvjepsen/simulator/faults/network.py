@@ -7,7 +7,7 @@ from itertools import product
 from typing import ClassVar, Final
 
 from kvjepsen.simulator.faults.base import OUTLASTS_AN_ELECTION_S, FaultKind, PairFault, SharedFaultState, TimingFault
-from kvjepsen.simulator.plan import LEADER, PAIR, SOURCE, PlannedFault, Schedule
+from kvjepsen.simulator.planning.plan import LEADER, PAIR, SOURCE, PlannedFault, Schedule
 from kvstore.testing import SimCluster
 
 Link = tuple[str, str]

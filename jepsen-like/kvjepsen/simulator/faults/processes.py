@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import ClassVar, Final
 
 from kvjepsen.simulator.faults.base import OUTLASTS_AN_ELECTION_S, FaultKind, SharedFaultState, TimingFault
-from kvjepsen.simulator.plan import ALL, FAULT_PHASE_S, LEADER, SOURCE, START, PlannedFault, Schedule
+from kvjepsen.simulator.planning.plan import ALL, FAULT_PHASE_S, LEADER, SOURCE, START, PlannedFault, Schedule
 from kvstore.testing import SimCluster, busy_reporter
 
 

@@ -4,9 +4,9 @@ import random
 from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.faults.base import FaultKind
-from kvjepsen.simulator.plan import FAULT_PHASE_S, PlannedFault, Schedule
+from kvjepsen.simulator.planning.plan import FAULT_PHASE_S, PlannedFault, Schedule
 from kvstore.model import commands
 from kvstore.model.features import FEATURE_LEVEL, LEVEL
 from kvstore.raft.membership import decode_configuration

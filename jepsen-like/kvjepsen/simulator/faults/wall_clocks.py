@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from kvjepsen.simulator.faults.base import FaultKind, TimingFault
-from kvjepsen.simulator.plan import PlannedFault, Schedule
+from kvjepsen.simulator.planning.plan import PlannedFault, Schedule
 
 
 class ClockJump(FaultKind):

@@ -4,7 +4,7 @@
 2. A read returns the state at its revision. At level ONE, a pending write with a higher stamp may cover it.
 3. Each hint is applied once, before any later request at level ALL, and its receipt reports its result.
 4. The stamps of a key's values never decrease, not even across a deletion. A write has its earliest copy's stamp.
-5. The rules of `kvjepsen.simulator.level_one` hold for the exact revision at which each hint was decided.
+5. The rules of `kvjepsen.simulator.checks.level_one` hold for the exact revision at which each hint was decided.
 
 A write at level ONE that is retried at other nodes reaches the log as several hints with one name. These are its
 *copies*. The first in the log decides the write; a copy with an earlier stamp can still *backdate* it. The *old rules*
@@ -17,10 +17,8 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.checks import History, InjectedFaults, RecordedOperation, Violation
-from kvjepsen.simulator.invariants.deletions import DELETES_LEAVE_MARKS, Deletions, deletes_of_nothing
-from kvjepsen.simulator.invariants.replay import AppliedEntry, CommittedLog
-from kvjepsen.simulator.level_one import (
+from kvjepsen.simulator.checks.history import History, InjectedFaults, RecordedOperation, Violation
+from kvjepsen.simulator.checks.level_one import (
     ONLY_WRITES_SUPERSEDE,
     REPLACED_WRITES_COUNT,
     Evidence,
@@ -29,6 +27,8 @@ from kvjepsen.simulator.level_one import (
     check_level_one,
     next_revision_at_all,
 )
+from kvjepsen.simulator.invariants.deletions import DELETES_LEAVE_MARKS, Deletions, deletes_of_nothing
+from kvjepsen.simulator.invariants.replay import AppliedEntry, CommittedLog
 from kvstore.model.commands import KIND_CLOCK, Delete, HintedDelete, HintedPut, HintedWrite, Put, PutTtl
 from kvstore.model.primitives import ZERO_STAMP, Stamp
 from kvstore.model.results import APPLIED, DUPLICATE, GAP, NOT_FOUND, WRONG_EPOCH, OpResult

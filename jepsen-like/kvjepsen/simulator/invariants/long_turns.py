@@ -8,7 +8,7 @@ import random
 from collections.abc import Callable
 from typing import Final
 
-from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.checks.history import Violation
 from kvstore.testing import SimCluster
 from kvstore.testing.busy_reporter import LongTurn
 

@@ -4,8 +4,8 @@ import asyncio
 import math
 from typing import Final
 
-from kvjepsen.simulator.checks import RecordedOperation, Violation
-from kvjepsen.simulator.clocks import STREAM_KEY, ClockJumps
+from kvjepsen.simulator.checks.history import RecordedOperation, Violation
+from kvjepsen.simulator.environment.clocks import STREAM_KEY, ClockJumps
 from kvstore.testing import InvariantBroken, SimCluster
 from kvstore.testing.invariants import NodeMonitor
 from kvstore.testing.loop import EPOCH_MS

@@ -2,9 +2,9 @@
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.records import ABSENT, Operation
-from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.invariants.log import LogInvariants
-from kvjepsen.simulator.order import OrderClient, RequestSequence
+from kvjepsen.simulator.workloads.order import OrderClient, RequestSequence
 
 
 def check_last_writes(client: OrderClient, log: LogInvariants) -> None:

@@ -8,7 +8,7 @@ entry within a run, so the rules have invariants of their own: in `replication`,
 - R12: Leader completeness and state machine safety, in `kvstore.testing.invariants`.
 - R15, R17: That mere contact does not count for a change of members has no invariant: it only makes a leader refuse
   changes that are safe, but could cost availability. For reads, the invariant of R11 counts no such message.
-- R16: It promises progress, which no single state can violate: `kvjepsen.simulator.liveness` checks it.
+- R16: It promises progress, which no single state can violate: `kvjepsen.simulator.workloads.liveness` checks it.
 - R17: That a report counts as contact shows only without other faults: `long_turns` checks it at the end of a run.
   BUSY_TURN_S_MAX has no invariant, because no plan has a turn of that length.
 """

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
 from typing import Final
 
-from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.checks.history import Violation
 from kvstore.encryption.envelope import Vault
 from kvstore.node.base.directory import IDENTITY_FILE, Bootstrap, DataDirectory, open_directory
 from kvstore.node.hinted.records import WriteRecord, read_records

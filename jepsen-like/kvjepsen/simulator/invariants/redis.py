@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.invariants.replay import CommittedLog
 from kvjepsen.simulator.odd_requests.workload import RequestsWorkload
 from kvjepsen.simulator.redis.channels import KEYS, NEWS, NOTES, ChannelsWorkload

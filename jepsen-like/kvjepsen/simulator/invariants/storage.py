@@ -18,10 +18,10 @@ from types import SimpleNamespace
 from typing import Any, Final
 from unittest import mock
 
-from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.invariants.recovery import Recoveries
-from kvjepsen.simulator.plan import BACKUPS, DAMAGE, DATA_BOUND, ENCRYPTION, ROTATION, Schedule
-from kvjepsen.simulator.workload import FinalLog, SimWorkload
+from kvjepsen.simulator.planning.plan import BACKUPS, DAMAGE, DATA_BOUND, ENCRYPTION, ROTATION, Schedule
+from kvjepsen.simulator.workloads.base import FinalLog, SimWorkload
 from kvstore.encryption.envelope import Vault
 from kvstore.encryption.keys import PLAIN, KeyRing
 from kvstore.errors import CorruptData, LocalError, StorageFull

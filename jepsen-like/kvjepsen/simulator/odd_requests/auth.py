@@ -12,7 +12,7 @@ from base64 import b64encode
 from typing import Any, Final
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.odd_requests import HttpRequest, Pipeline
 from kvjepsen.simulator.odd_requests.http import post
 from kvjepsen.simulator.odd_requests.values import KINDS

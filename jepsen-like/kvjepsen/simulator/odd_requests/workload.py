@@ -16,10 +16,10 @@ from typing import Any, Final
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.responses import Change, Exchange, ResponseChecker, Write, is_applied_twice
-from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.checks.history import Violation
+from kvjepsen.simulator.environment.protocols import ProtocolHosts
 from kvjepsen.simulator.odd_requests import SOURCES, USUAL_DATA, Draw, HttpRequest, Pipeline
 from kvjepsen.simulator.odd_requests.level_one import writes_at_one
-from kvjepsen.simulator.protocols import ProtocolHosts
 from kvjepsen.simulator.redis.client import outcome_of
 from kvjepsen.simulator.redis.workload import Workload
 from kvstore.client.transport import Reply

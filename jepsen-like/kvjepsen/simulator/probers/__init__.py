@@ -8,7 +8,7 @@ from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.faults.copies import DISK_COPIES
-from kvjepsen.simulator.plan import Schedule
+from kvjepsen.simulator.planning.plan import Schedule
 from kvjepsen.simulator.probers.backups import BackupProber
 from kvjepsen.simulator.probers.base import Prober
 from kvjepsen.simulator.probers.leases import LeaseProber
@@ -18,7 +18,7 @@ from kvjepsen.simulator.probers.removals import RemovalProber
 from kvjepsen.simulator.probers.repetitions import RepetitionProber
 from kvjepsen.simulator.probers.timeline import Timeline
 from kvjepsen.simulator.probers.watches import WatchProber
-from kvjepsen.simulator.workload import FinalLog, SimWorkload
+from kvjepsen.simulator.workloads.base import FinalLog, SimWorkload
 from kvstore.testing import SimCluster
 
 PROBERS: Final[tuple[type[Prober], ...]] = (

@@ -11,8 +11,8 @@ from contextlib import closing
 from copy import copy
 from functools import partial
 
-from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.plan import DAMAGE, Schedule
+from kvjepsen.simulator.checks.history import Violation
+from kvjepsen.simulator.planning.plan import DAMAGE, Schedule
 from kvjepsen.simulator.probers.base import TIMEOUT_S, Prober, unless_failed
 from kvjepsen.simulator.probers.timeline import Timeline, records_of
 from kvstore.encryption.envelope import NO_KEYS, Vault

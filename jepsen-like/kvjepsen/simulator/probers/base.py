@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, ClassVar, Final, TypeVar
 
-from kvjepsen.simulator.plan import Schedule
+from kvjepsen.simulator.planning.plan import Schedule
 from kvjepsen.simulator.probers.timeline import Timeline
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
 from kvstore.model.commands import Op

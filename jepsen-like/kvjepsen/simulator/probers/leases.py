@@ -5,14 +5,14 @@
 2. Once any node has ended the lease, a keepalive fails, and no node reports time left.
 3. No node has the key without the lease.
 
-`kvjepsen.simulator.invariants.expiry` checks that leases do not end late.
+`kvjepsen.simulator.workloads.expiry` checks that leases do not end late.
 """
 
 import asyncio
 from dataclasses import dataclass
 from typing import Final
 
-from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.probers.base import SHORT_TIMEOUT_S, Prober, unless_failed
 from kvstore.model import commands
 

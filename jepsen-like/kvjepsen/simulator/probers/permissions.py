@@ -19,8 +19,8 @@ from itertools import cycle
 from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.plan import Schedule
+from kvjepsen.simulator.checks.history import Violation
+from kvjepsen.simulator.planning.plan import Schedule
 from kvjepsen.simulator.probers.base import TIMEOUT_S, Prober, unless_failed
 from kvjepsen.simulator.probers.forbidden_requests import OTHER_USER, REQUESTS_BY_VERB, Target
 from kvstore import limits

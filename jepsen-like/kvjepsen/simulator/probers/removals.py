@@ -9,8 +9,8 @@ from functools import partial
 from typing import Any, Final
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.plan import ROTATION
+from kvjepsen.simulator.checks.history import Violation
+from kvjepsen.simulator.planning.plan import ROTATION
 from kvjepsen.simulator.probers.base import SHORT_TIMEOUT_S, Prober
 from kvstore.model.membership import Configuration
 from kvstore.model.primitives import Level

@@ -10,8 +10,8 @@ from functools import partial
 from itertools import count
 from typing import Final, NamedTuple
 
-from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.plan import Schedule
+from kvjepsen.simulator.checks.history import Violation
+from kvjepsen.simulator.planning.plan import Schedule
 from kvjepsen.simulator.probers.base import SHORT_TIMEOUT_S, Prober, unless_failed
 from kvstore.errors import KvError
 from kvstore.model import commands, transactions, txn_steps

@@ -13,8 +13,8 @@ from functools import partial
 from itertools import zip_longest
 from typing import Final
 
-from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.plan import Schedule
+from kvjepsen.simulator.checks.history import Violation
+from kvjepsen.simulator.planning.plan import Schedule
 from kvjepsen.simulator.probers.base import TIMEOUT_S, Prober, unless_failed
 from kvjepsen.simulator.probers.timeline import Timeline
 from kvstore.errors import KvError

@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.requests import try_request
+from kvjepsen.simulator.workloads.requests import try_request
 from kvstore.config import Address
 from kvstore.model.membership import Configuration, Member, majority
 from kvstore.node.membership.members import Membership

@@ -11,10 +11,10 @@ from functools import partial
 from typing import Final
 from unittest import mock
 
-from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.plan import RECOVERED, Schedule
-from kvjepsen.simulator.requests import TIMEOUT_S, try_request
-from kvjepsen.simulator.workload import SimWorkload
+from kvjepsen.simulator.checks.history import Violation
+from kvjepsen.simulator.planning.plan import RECOVERED, Schedule
+from kvjepsen.simulator.workloads.base import SimWorkload
+from kvjepsen.simulator.workloads.requests import TIMEOUT_S, try_request
 from kvstore.config import Address
 from kvstore.encryption.envelope import NO_KEYS
 from kvstore.model.primitives import Level

@@ -13,7 +13,7 @@ from collections.abc import Container, Sequence
 from typing import Final, NamedTuple
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.redis.client import Command, Connection, Failure, outcome_of
 from kvjepsen.simulator.redis.workload import Workload
 

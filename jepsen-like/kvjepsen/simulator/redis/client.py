@@ -9,7 +9,7 @@ from typing import Any, Final, cast
 
 import hiredis
 
-from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.checks.history import Violation
 from kvstore.errors import Outcome
 from kvstore.redis.wire.error_replies import LEVEL_NOT_MET, UNKNOWN_OUTCOME
 from kvstore.testing.sockets import SimSocket

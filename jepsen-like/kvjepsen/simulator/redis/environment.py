@@ -14,7 +14,7 @@ from functools import cache
 from types import ModuleType, SimpleNamespace
 from unittest import mock
 
-from kvjepsen.simulator.logged_errors import failing_on_logged_exceptions
+from kvjepsen.simulator.checks.logged_errors import failing_on_logged_exceptions
 from kvjepsen.simulator.redis import lua
 from kvstore.auth import passwords
 from kvstore.redis import command

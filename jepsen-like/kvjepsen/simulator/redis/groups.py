@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final
 
-from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.redis.client import Connection, Failure, Reply
 from kvjepsen.simulator.redis.workload import Workload
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.redis.client import LOST, Command, Connection, Failure, Reply, outcome_of
 from kvjepsen.simulator.redis.workload import Workload
 from kvstore.testing.sockets import SimSocket

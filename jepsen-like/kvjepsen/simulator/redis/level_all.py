@@ -8,8 +8,8 @@ from itertools import count
 from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.level_one import ONLY_WRITES_SUPERSEDE
+from kvjepsen.simulator.checks.history import Violation
+from kvjepsen.simulator.checks.level_one import ONLY_WRITES_SUPERSEDE
 from kvjepsen.simulator.redis.client import Command, Connection, Failure, Reply
 from kvjepsen.simulator.redis.workload import Workload
 

@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.redis.commands import TTL_S
-from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.level_one import ONLY_WRITES_SUPERSEDE
+from kvjepsen.simulator.checks.history import Violation
+from kvjepsen.simulator.checks.level_one import ONLY_WRITES_SUPERSEDE
 from kvjepsen.simulator.redis.client import Command, Connection, Failure, outcome_of
 from kvjepsen.simulator.redis.workload import Workload
 

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, ClassVar, Final
 
-from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.redis.client import LOST, TIMEOUT_S, Command, Connection, Failure, Reply, encode
 from kvjepsen.simulator.redis.hosts import CONNECTIONS_PER_ADDRESS_MAX
 from kvjepsen.simulator.redis.workload import Workload

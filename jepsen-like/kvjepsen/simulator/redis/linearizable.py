@@ -17,7 +17,7 @@ from kvjepsen.checking.redis.history import UNKNOWN_OUTCOME, Exchange
 from kvjepsen.checking.redis.model import READ_ONLY, Command, Error, Reply
 from kvjepsen.checking.redis.scripts import IDIOMS, INVALIDATIONS, SCRIPTS, with_lua
 from kvjepsen.checking.verdict import Verdict
-from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.redis import client
 from kvjepsen.simulator.redis.client import LOST, Connection, Failure
 from kvjepsen.simulator.redis.workload import Workload

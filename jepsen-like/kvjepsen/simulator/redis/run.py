@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from typing import Any, Final
 from unittest import mock
 
+from kvjepsen.simulator.environment.protocols import ProtocolHosts
 from kvjepsen.simulator.odd_requests.auth import AuthWorkload
 from kvjepsen.simulator.odd_requests.workload import RequestsWorkload
-from kvjepsen.simulator.protocols import ProtocolHosts
 from kvjepsen.simulator.redis.channels import ChannelsWorkload
 from kvjepsen.simulator.redis.departures import DeparturesWorkload
 from kvjepsen.simulator.redis.environment import deterministic
@@ -24,7 +24,7 @@ from kvjepsen.simulator.redis.linearizable import LinearizableWorkload
 from kvjepsen.simulator.redis.plan import RANDOM_REQUESTS
 from kvjepsen.simulator.redis.sentinel import SentinelWorkload
 from kvjepsen.simulator.redis.workload import Workload
-from kvjepsen.simulator.workload import SimWorkload
+from kvjepsen.simulator.workloads.base import SimWorkload
 from kvstore import limits
 from kvstore.testing import SimCluster
 from kvstore.util.tasks import Tasks

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, ClassVar, Final
 
-from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.redis.client import Command, Connection, Failure, Reply
 from kvjepsen.simulator.redis.hosts import RedisHosts
 

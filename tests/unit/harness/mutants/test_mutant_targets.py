@@ -3,7 +3,8 @@
 import pytest
 
 from kvjepsen.mutants import odds, rules, servers
-from kvjepsen.simulator import deployments, fleet, traffic, workers
+from kvjepsen.simulator.platform import deployments, fleet, traffic
+from kvjepsen.simulator.running import workers
 from kvstore.model import transactions, txn_steps
 from kvstore.model.commands import NO_LEASE
 from tests.support.store.machines import apply, small_machine

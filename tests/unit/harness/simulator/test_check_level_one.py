@@ -6,10 +6,10 @@ from unittest import mock
 import pytest
 
 from kvjepsen.checking.excuses import counting_excuses
-from kvjepsen.simulator.checks import DiskRollback, History, InjectedFaults, Violation
+from kvjepsen.simulator.checks.history import DiskRollback, History, InjectedFaults, Violation
+from kvjepsen.simulator.checks.level_one import check_level_one, evidence_of_clients
 from kvjepsen.simulator.invariants.log import LogInvariants
 from kvjepsen.simulator.invariants.replay import CommittedLog
-from kvjepsen.simulator.level_one import check_level_one, evidence_of_clients
 from kvstore.model.commands import Op, Origin, delete, encode, encode_hints, set_setting
 from kvstore.model.features import DELETE_MARKS, FEATURE_LEVEL
 from kvstore.model.primitives import Level, Stamp

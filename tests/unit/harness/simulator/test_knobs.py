@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 
 import kvstore
-from kvjepsen.simulator.knobs import (
+from kvjepsen.simulator.environment.knobs import (
     BOUNDS,
     PACKAGES,
     RANDOM_REQUEST_SIZES,

@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from kvjepsen.folders import is_own_output
-from kvjepsen.simulator.generator import make_schedule
-from kvjepsen.simulator.plan import Schedule
-from kvjepsen.simulator.run import Result, describe_failure, run, simulate
-from kvjepsen.simulator.shrink import shrink
+from kvjepsen.simulator.planning.generator import make_schedule
+from kvjepsen.simulator.planning.plan import Schedule
+from kvjepsen.simulator.running.run import Result, describe_failure, run, simulate
+from kvjepsen.simulator.running.shrink import shrink
 from kvstore.util.plurals import plural
 
 T = TypeVar("T")

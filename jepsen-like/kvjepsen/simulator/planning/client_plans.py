@@ -3,7 +3,7 @@
 import random
 from typing import Any
 
-from kvjepsen.simulator.plan import (
+from kvjepsen.simulator.planning.plan import (
     APPEND,
     CLIENT_COUNT,
     CONSUME,

@@ -13,11 +13,11 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from typing import Final
 
-from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.knobs import knobs_set
-from kvjepsen.simulator.plan import Schedule
-from kvjepsen.simulator.requests import TIMEOUT_S, try_request
-from kvjepsen.simulator.workload import SimWorkload
+from kvjepsen.simulator.checks.history import Violation
+from kvjepsen.simulator.environment.knobs import knobs_set
+from kvjepsen.simulator.planning.plan import Schedule
+from kvjepsen.simulator.workloads.base import SimWorkload
+from kvjepsen.simulator.workloads.requests import TIMEOUT_S, try_request
 from kvstore import limits
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, StorageFull
 from kvstore.model import commands

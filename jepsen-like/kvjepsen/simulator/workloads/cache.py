@@ -5,10 +5,10 @@ import random
 from itertools import count
 from typing import Final
 
-from kvjepsen.simulator.clients import Clients
-from kvjepsen.simulator.plan import GET, PUT, Operation
-from kvjepsen.simulator.requests import TIMEOUT_S, try_request, try_write
-from kvjepsen.simulator.workload import SimWorkload
+from kvjepsen.simulator.planning.plan import GET, PUT, Operation
+from kvjepsen.simulator.workloads.base import SimWorkload
+from kvjepsen.simulator.workloads.clients import Clients
+from kvjepsen.simulator.workloads.requests import TIMEOUT_S, try_request, try_write
 from kvstore.model import commands, steps
 from kvstore.model.primitives import database_prefix
 from kvstore.model.settings import database_bytes_max, eviction_setting_name
@@ -27,7 +27,7 @@ _HANDOFF_S: Final = 0.01  # about as long as a write at level ONE is pending wit
 class CacheWorkload(SimWorkload):
     """Writes at level ONE replace values just when those expire, are renewed or are evicted.
 
-    The writes and the reads that follow them are part of the history, so `kvjepsen.simulator.level_one` checks them.
+    The writes and the reads that follow them are part of the history, so `checks.level_one` checks them.
     """
 
     def __init__(self, cluster: SimCluster, clients: Clients, seed: int) -> None:

@@ -16,16 +16,16 @@ from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.order import GIVES_UP_S_MIN, compare, lost_peers
 from kvjepsen.checking.verdict import Findings
 from kvjepsen.records import ABSENT, UNMET, Operation
-from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.checks.history import Violation
+from kvjepsen.simulator.checks.level_one import CLOCK_DRIFT_S_MAX
 from kvjepsen.simulator.faults.disks import FULL_DISKS, BulkWrites
 from kvjepsen.simulator.faults.leadership import Transfer
 from kvjepsen.simulator.faults.network import PARTITIONS_OF_ALL, PacketLoss
 from kvjepsen.simulator.faults.upgrades import Hold
 from kvjepsen.simulator.faults.wall_clocks import WRONG_CLOCKS
-from kvjepsen.simulator.level_one import CLOCK_DRIFT_S_MAX
-from kvjepsen.simulator.plan import PlannedFault, Schedule
-from kvjepsen.simulator.requests import try_request
-from kvjepsen.simulator.workload import SimWorkload
+from kvjepsen.simulator.planning.plan import PlannedFault, Schedule
+from kvjepsen.simulator.workloads.base import SimWorkload
+from kvjepsen.simulator.workloads.requests import try_request
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, NotFound, PreconditionFailed
 from kvstore.model.commands import MUST_BE_ABSENT
 from kvstore.model.primitives import ZERO_STAMP, Level, Stamp, successor

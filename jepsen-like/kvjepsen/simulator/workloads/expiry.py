@@ -26,13 +26,13 @@ from typing import Final, NamedTuple
 from unittest import mock
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.early_expiry import early_expiry
+from kvjepsen.simulator.checks.early_expiry import early_expiry
+from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.faults.upgrades import Hold
 from kvjepsen.simulator.faults.wall_clocks import WRONG_CLOCKS
-from kvjepsen.simulator.plan import Schedule
-from kvjepsen.simulator.requests import TIMEOUT_S, try_request
-from kvjepsen.simulator.workload import SimWorkload
+from kvjepsen.simulator.planning.plan import Schedule
+from kvjepsen.simulator.workloads.base import SimWorkload
+from kvjepsen.simulator.workloads.requests import TIMEOUT_S, try_request
 from kvstore import limits
 from kvstore.model import commands, steps
 from kvstore.model.features import DEADLINES

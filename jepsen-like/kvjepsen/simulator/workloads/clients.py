@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.checks import History, RecordedOperation, Violation
-from kvjepsen.simulator.events import StreamCall, StreamWorkload
-from kvjepsen.simulator.plan import DELETE, GET, KEY_COUNT, PUT, STREAM_OPERATIONS, Operation, Schedule
-from kvjepsen.simulator.workload import SimWorkload
+from kvjepsen.simulator.checks.history import History, RecordedOperation, Violation
+from kvjepsen.simulator.planning.plan import DELETE, GET, KEY_COUNT, PUT, STREAM_OPERATIONS, Operation, Schedule
+from kvjepsen.simulator.workloads.base import SimWorkload
+from kvjepsen.simulator.workloads.events import StreamCall, StreamWorkload
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, MembersUnreachable
 from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, IdempotencyToken
 from kvstore.model.primitives import Level

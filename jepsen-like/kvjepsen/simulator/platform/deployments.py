@@ -49,9 +49,9 @@ from kvfleet.registry import agent as agents
 from kvfleet.registry import checks
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.rows import ServiceInstance
-from kvjepsen.simulator.fleet import NODES, Hosts, Violation, simulation_directory
-from kvjepsen.simulator.machines import LEASE_MARGIN_S, Machine, Process, SimRunner
-from kvjepsen.simulator.run import Result
+from kvjepsen.simulator.platform.fleet import NODES, Hosts, Violation, simulation_directory
+from kvjepsen.simulator.platform.machines import LEASE_MARGIN_S, Machine, Process, SimRunner
+from kvjepsen.simulator.running.run import Result
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 from kvstore.raft.context import RaftSettings
@@ -74,7 +74,7 @@ _SHOP_REPLICAS: Final = 3
 _EVENT_CHANCE: Final = 0.1  # in each second of the fault phase
 _STATUS_POLL_S: Final = 5
 _RELEASE_KINDS: Final = ("good", "good", "good", "good", "crashes", "late", "brief", "agent-only", "proxy-only")
-# Bad releases with the reason that must be reported; `kvjepsen.simulator.machines` describes them.
+# Bad releases with the reason that must be reported; `kvjepsen.simulator.platform.machines` describes them.
 _FAILURE_REASONS: Final = {
     "late": "nothing listens",
     "agent-only": "fails the check of HAProxy",

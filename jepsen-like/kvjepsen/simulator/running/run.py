@@ -20,30 +20,30 @@ from unittest import mock
 
 from kvjepsen.checking.excuses import Excuse, counting_excuses
 from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
-from kvjepsen.simulator.checks import History, InjectedFaults, RecordedOperation, Violation
-from kvjepsen.simulator.clients import Clients
-from kvjepsen.simulator.clocks import JUMP_ACCEPTED_S
-from kvjepsen.simulator.early_expiry import early_expiry
-from kvjepsen.simulator.events import StreamCall
+from kvjepsen.simulator.checks.early_expiry import early_expiry
+from kvjepsen.simulator.checks.history import History, InjectedFaults, RecordedOperation, Violation
+from kvjepsen.simulator.checks.level_one import check_level_one, evidence_of_clients
+from kvjepsen.simulator.checks.logged_errors import failing_on_logged_exceptions
+from kvjepsen.simulator.checks.registers import check_registers
+from kvjepsen.simulator.environment.clocks import JUMP_ACCEPTED_S
+from kvjepsen.simulator.environment.knobs import TIGHT_LIMITS, knobs_set
 from kvjepsen.simulator.faults.kinds import KINDS
 from kvjepsen.simulator.faults.nemesis import SimNemesis
 from kvjepsen.simulator.faults.processes import LongTurn
 from kvjepsen.simulator.faults.upgrades import Hold
 from kvjepsen.simulator.faults.wall_clocks import WRONG_CLOCKS
-from kvjepsen.simulator.generator import make_schedule
 from kvjepsen.simulator.invariants.log import LogInvariants
 from kvjepsen.simulator.invariants.long_turns import check_long_turns
 from kvjepsen.simulator.invariants.nodes import check_level_all
 from kvjepsen.simulator.invariants.raft import observe_processes
 from kvjepsen.simulator.invariants.replay import CommittedLog
-from kvjepsen.simulator.knobs import TIGHT_LIMITS, knobs_set
-from kvjepsen.simulator.level_one import check_level_one, evidence_of_clients
-from kvjepsen.simulator.logged_errors import failing_on_logged_exceptions
-from kvjepsen.simulator.plan import HEAL_S_MAX, PUT, Operation, Schedule
+from kvjepsen.simulator.planning.generator import make_schedule
+from kvjepsen.simulator.planning.plan import HEAL_S_MAX, PUT, Operation, Schedule
 from kvjepsen.simulator.redis.linearizable import outlives_run
-from kvjepsen.simulator.registers import check_registers
-from kvjepsen.simulator.workload import FinalLog
-from kvjepsen.simulator.workloads import create_workloads
+from kvjepsen.simulator.workloads.base import FinalLog
+from kvjepsen.simulator.workloads.clients import Clients
+from kvjepsen.simulator.workloads.events import StreamCall
+from kvjepsen.simulator.workloads.kinds import create_workloads
 from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.model.features import LEVEL

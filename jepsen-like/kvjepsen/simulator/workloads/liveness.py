@@ -20,14 +20,14 @@ from itertools import count, cycle
 from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.clients import Clients
+from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.faults.disks import DiskStaysFull, SlowSync
 from kvjepsen.simulator.faults.nemesis import SimNemesis
 from kvjepsen.simulator.faults.processes import LongTurn
-from kvjepsen.simulator.plan import GET, PUT, Operation, Schedule
-from kvjepsen.simulator.requests import TIMEOUT_S, try_write
-from kvjepsen.simulator.workload import SimWorkload
+from kvjepsen.simulator.planning.plan import GET, PUT, Operation, Schedule
+from kvjepsen.simulator.workloads.base import SimWorkload
+from kvjepsen.simulator.workloads.clients import Clients
+from kvjepsen.simulator.workloads.requests import TIMEOUT_S, try_write
 from kvstore.errors import CannotConnect, ConnectionLost
 from kvstore.model import commands, steps, stream_actions, txn_steps
 from kvstore.model.commands import NO_LEASE

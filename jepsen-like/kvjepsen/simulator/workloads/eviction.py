@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from kvjepsen.checking.redis.commands import TTL_S
-from kvjepsen.simulator.requests import try_write
-from kvjepsen.simulator.workload import FinalLog, SimWorkload
+from kvjepsen.simulator.workloads.base import FinalLog, SimWorkload
+from kvjepsen.simulator.workloads.requests import try_write
 from kvstore.model import commands, steps
 from kvstore.model.primitives import database_prefix
 from kvstore.model.settings import EVICT_ANY, EVICT_VOLATILE, database_bytes_max, eviction_setting_name

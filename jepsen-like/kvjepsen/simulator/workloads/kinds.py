@@ -6,24 +6,24 @@ Clients may not import invariants, so the classes here pair each with the invari
 from collections.abc import Iterator
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.cache import CacheWorkload
-from kvjepsen.simulator.clients import Clients
 from kvjepsen.simulator.faults.nemesis import SimNemesis
 from kvjepsen.simulator.faults.wall_clocks import SetClock
-from kvjepsen.simulator.invariants.eviction import EvictionWorkload
-from kvjepsen.simulator.invariants.expiry import ExpiryWorkload
 from kvjepsen.simulator.invariants.nodes import check_clock_jumps
 from kvjepsen.simulator.invariants.order import check_last_writes
 from kvjepsen.simulator.invariants.redis import check_redis_log, watch_masters
 from kvjepsen.simulator.invariants.storage import StorageRun
-from kvjepsen.simulator.liveness import LivenessChecks
-from kvjepsen.simulator.order import OrderClient
-from kvjepsen.simulator.plan import FOUNDED, HEAL_S_MAX, Schedule
+from kvjepsen.simulator.planning.plan import FOUNDED, HEAL_S_MAX, Schedule
 from kvjepsen.simulator.probers import Probers
 from kvjepsen.simulator.procedures.restores import EarlierCluster
 from kvjepsen.simulator.redis.run import RedisRun
-from kvjepsen.simulator.small_disks import SmallDisksWorkload
-from kvjepsen.simulator.workload import FinalLog, SimWorkload
+from kvjepsen.simulator.workloads.base import FinalLog, SimWorkload
+from kvjepsen.simulator.workloads.cache import CacheWorkload
+from kvjepsen.simulator.workloads.clients import Clients
+from kvjepsen.simulator.workloads.eviction import EvictionWorkload
+from kvjepsen.simulator.workloads.expiry import ExpiryWorkload
+from kvjepsen.simulator.workloads.liveness import LivenessChecks
+from kvjepsen.simulator.workloads.order import OrderClient
+from kvjepsen.simulator.workloads.small_disks import SmallDisksWorkload
 from kvstore.testing import SimCluster
 from kvstore.util.tasks import Tasks
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
-from kvjepsen.simulator.plan import AimedFault, Operation, PlannedFault, Schedule
+from kvjepsen.simulator.planning.plan import AimedFault, Operation, PlannedFault, Schedule
 
 _T = TypeVar("_T")
 

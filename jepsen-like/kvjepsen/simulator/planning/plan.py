@@ -1,7 +1,7 @@
 """The plan of a simulated run, as plain data: its cluster, faults and client operations.
 
-`kvjepsen.simulator.generator` draws one from a seed, and tests write their own. It can be printed, and parts can be
-removed (`kvjepsen.simulator.shrink`) without changing the rest.
+`generator` draws one from a seed, and tests write their own. It can be printed, and parts can be
+removed (`kvjepsen.simulator.running.shrink`) without changing the rest.
 """
 
 import math
@@ -10,7 +10,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.hardware import Hardware
+from kvjepsen.simulator.environment.hardware import Hardware
 from kvjepsen.simulator.redis.plan import RANDOM_REQUESTS
 
 FAULT_PHASE_S: Final = 6.0
@@ -28,7 +28,7 @@ APPEND: Final = "append"
 CONSUME: Final = "consume"
 FOLLOW: Final = "follow"
 STREAM_OPERATIONS: Final = (APPEND, CONSUME, FOLLOW)
-"""The operations on a stream (`kvjepsen.simulator.events`)."""
+"""The operations on a stream (`kvjepsen.simulator.workloads.events`)."""
 
 # The values of `Shape.origin`.
 FOUNDED: Final = "founded"
@@ -42,7 +42,7 @@ BACKUPS: Final = "scheduled backups"
 DATA_BOUND: Final = "a bound on data"
 DAMAGE: Final = "damaged snapshots"
 
-# The targets of a gray fault: one that lasts, while its members keep running (`kvjepsen.simulator.liveness`).
+# The targets of a gray fault: one that lasts, while its members keep running (`kvjepsen.simulator.workloads.liveness`).
 LEADER: Final = "leader"
 FOLLOWER: Final = "follower"
 OTHER_FOLLOWER: Final = "other-follower"
@@ -141,7 +141,7 @@ class Shape(NamedTuple):
 
 
 class SmallDisks(NamedTuple):
-    """Disks that fill up and never grow (`kvjepsen.simulator.small_disks`).
+    """Disks that fill up and never grow (`kvjepsen.simulator.workloads.small_disks`).
 
     - `sizes_mib`: the disk of each node, in MiB of production.
     - `deleted_percents`: how much of the data is gone after each delete. A last delete removes the rest.
@@ -162,11 +162,11 @@ class Schedule(NamedTuple):
     - `tight`: lower the replication limits so far that they are reached constantly.
     - `spares`: further hosts, which faults may add as members.
     - `sessions`: the number of clients that use a session, and so retry writes with an unknown outcome.
-    - `expiry`: also check that keys and leases expire on time (`kvjepsen.simulator.invariants.expiry`).
+    - `expiry`: also check that keys and leases expire on time (`kvjepsen.simulator.workloads.expiry`).
     - `redis`: the names of the workloads of Redis clients (`kvjepsen.simulator.redis`).
-    - `cache`: also fill a cache, and write at level ONE to keys about to be removed (`kvjepsen.simulator.cache`).
-    - `order`: also check that clients which mix levels keep their order (`kvjepsen.simulator.order`).
-    - `knobs`: sizes and settings that are very small (`kvjepsen.simulator.knobs`).
+    - `cache`: also fill a cache, and write at level ONE to keys about to be removed (`workloads.cache`).
+    - `order`: also check that clients which mix levels keep their order (`kvjepsen.simulator.workloads.order`).
+    - `knobs`: sizes and settings that are very small (`kvjepsen.simulator.environment.knobs`).
     - `storage`: the features of `kvjepsen.simulator.invariants.storage`.
     - `probers`: run `kvjepsen.simulator.probers`.
     - `exclusions`: for each check or workload that this plan has to leave out, the excuse.

@@ -20,8 +20,8 @@ from functools import partial
 from typing import Any, Final
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.plan import APPEND, CONSUME, Operation
+from kvjepsen.simulator.checks.history import Violation
+from kvjepsen.simulator.planning.plan import APPEND, CONSUME, Operation
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, StreamNotFound
 from kvstore.model import stream_actions
 from kvstore.model.commands import Op, consume, stream

@@ -10,7 +10,7 @@ from kvjepsen.checking import revisions
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.revision_index import RevisionIndex
 from kvjepsen.records import ABSENT, NEVER, UNMET, Operation
-from kvjepsen.simulator.checks import CLOCK_RATE_ERROR, EarlyExpiry, History, RecordedOperation, Violation
+from kvjepsen.simulator.checks.history import CLOCK_RATE_ERROR, EarlyExpiry, History, RecordedOperation, Violation
 from kvstore.model.commands import MUST_EXIST
 from kvstore.model.results import Receipt
 

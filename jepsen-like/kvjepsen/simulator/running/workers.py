@@ -1,6 +1,6 @@
 """Simulated runs in which every node has a worker, which serves most requests and is killed, paused and cut off.
 
-A run has the checks of `kvjepsen.simulator.run`. Two more properties are checked:
+A run has the checks of `kvjepsen.simulator.running.run`. Two more properties are checked:
 
 - a watch that is resumed through every fault delivers each change once and in order;
 - once a role has been revoked, no worker serves a request under that role, even if the worker was lagging.
@@ -15,11 +15,11 @@ from typing import Any, Final
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.mutants.workers import WORKER_MUTANTS
-from kvjepsen.simulator.campaigns import deferred_gc
-from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.generator import make_workers_schedule
-from kvjepsen.simulator.plan import HEAL_S_MAX, Schedule
-from kvjepsen.simulator.run import Result, Run
+from kvjepsen.simulator.checks.history import Violation
+from kvjepsen.simulator.planning.generator import make_workers_schedule
+from kvjepsen.simulator.planning.plan import HEAL_S_MAX, Schedule
+from kvjepsen.simulator.running.campaigns import deferred_gc
+from kvjepsen.simulator.running.run import Result, Run
 from kvstore import limits
 from kvstore.auth import Caller
 from kvstore.errors import CannotConnect, ConnectionLost, Forbidden, KvError

@@ -58,11 +58,11 @@ from kvfleet.deploy.releases import (
 from kvfleet.deploy.scaling import ScalingPolicy
 from kvfleet.proxy.firewall import Firewall
 from kvfleet.registry.events import DEPLOYMENTS_STREAM
-from kvjepsen.simulator.deployments import SHOP
-from kvjepsen.simulator.fleet import NODES, Violation
-from kvjepsen.simulator.haproxy import REQUESTS_PER_S
-from kvjepsen.simulator.loaded_hosts import PROXIES, UNKNOWN_ADDRESS, WORKERS, LoadedHosts, loaded_hosts
-from kvjepsen.simulator.run import Result
+from kvjepsen.simulator.platform.deployments import SHOP
+from kvjepsen.simulator.platform.fleet import NODES, Violation
+from kvjepsen.simulator.platform.haproxy import REQUESTS_PER_S
+from kvjepsen.simulator.platform.loaded_hosts import PROXIES, UNKNOWN_ADDRESS, WORKERS, LoadedHosts, loaded_hosts
+from kvjepsen.simulator.running.run import Result
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 from kvstore.util.tasks import Tasks

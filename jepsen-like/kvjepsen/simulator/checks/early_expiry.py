@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.checks import EarlyExpiry
-from kvjepsen.simulator.clocks import JUMP_ACCEPTED_S
+from kvjepsen.simulator.checks.history import EarlyExpiry
+from kvjepsen.simulator.environment.clocks import JUMP_ACCEPTED_S
 from kvjepsen.simulator.faults.upgrades import Hold
 from kvjepsen.simulator.faults.wall_clocks import WRONG_CLOCKS
-from kvjepsen.simulator.plan import Schedule
+from kvjepsen.simulator.planning.plan import Schedule
 from kvstore.model import commands
 from kvstore.raft.membership import decode_configuration
 from kvstore.storage.entry import CONFIGURATION, REGULAR_ENTRY, LogEntry

@@ -29,9 +29,9 @@ from kvfleet.proxy.haproxy_config import Frontend
 from kvfleet.proxy.proxy import Proxy
 from kvfleet.proxy.request_durations import RequestDurations
 from kvfleet.registry.agent import Agent
-from kvjepsen.simulator.deployments import SHOP, DeployingHosts, attach_agents, simulated_agents
-from kvjepsen.simulator.haproxy import Served, SimHAProxy
-from kvjepsen.simulator.machines import Machine, Process, SimRunner
+from kvjepsen.simulator.platform.deployments import SHOP, DeployingHosts, attach_agents, simulated_agents
+from kvjepsen.simulator.platform.haproxy import Served, SimHAProxy
+from kvjepsen.simulator.platform.machines import Machine, Process, SimRunner
 from kvstore.config import Address
 
 WORKERS: Final = ("web-0", "web-1", "web-2", "web-3")

@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.client_plans import with_churn, with_clients
+from kvjepsen.simulator.environment.hardware import draw_hardware
+from kvjepsen.simulator.environment.knobs import draw_knobs
 from kvjepsen.simulator.faults.aimed import draw_aimed_faults
 from kvjepsen.simulator.faults.combined import COMBINED
 from kvjepsen.simulator.faults.copies import DISK_COPIES
@@ -18,9 +19,8 @@ from kvjepsen.simulator.faults.kinds import KINDS
 from kvjepsen.simulator.faults.processes import Kill
 from kvjepsen.simulator.faults.upgrades import Hold
 from kvjepsen.simulator.faults.wall_clocks import SetClock
-from kvjepsen.simulator.hardware import draw_hardware
-from kvjepsen.simulator.knobs import draw_knobs
-from kvjepsen.simulator.plan import (
+from kvjepsen.simulator.planning.client_plans import with_churn, with_clients
+from kvjepsen.simulator.planning.plan import (
     BACKUPS,
     DAMAGE,
     DATA_BOUND,

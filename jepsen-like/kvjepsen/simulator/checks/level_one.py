@@ -21,7 +21,7 @@ from collections import defaultdict
 from typing import Final, NamedTuple
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.checks import History, InjectedFaults, RecordedOperation, Violation
+from kvjepsen.simulator.checks.history import History, InjectedFaults, RecordedOperation, Violation
 from kvstore.errors import NotFound
 
 CLOCK_DRIFT_S_MAX: Final = 1.0

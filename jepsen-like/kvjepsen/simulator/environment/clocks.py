@@ -3,8 +3,8 @@
 import asyncio
 from typing import Final
 
-from kvjepsen.simulator.plan import PlannedFault
-from kvjepsen.simulator.requests import try_write
+from kvjepsen.simulator.planning.plan import PlannedFault
+from kvjepsen.simulator.workloads.requests import try_write
 from kvstore.model import commands, stream_actions
 from kvstore.model.streams import pack_fields
 from kvstore.testing import SimCluster

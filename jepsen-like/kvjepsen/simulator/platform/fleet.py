@@ -27,7 +27,7 @@ from kvfleet.registry import checks
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.registry import Registry
 from kvfleet.registry.rows import Check, ServiceInstance, edit_instance, instances_table
-from kvjepsen.simulator.run import Result
+from kvjepsen.simulator.running.run import Result
 from kvstore.client import AsyncClient
 from kvstore.client.retry import Pacing
 from kvstore.errors import KvError, LocalError

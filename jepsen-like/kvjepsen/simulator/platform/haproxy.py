@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from kvfleet.proxy.haproxy import ProxyUnavailable, Stats
 from kvfleet.proxy.haproxy_config import Server, parse_server_slots, structure_digest
-from kvjepsen.simulator.machines import Process
+from kvjepsen.simulator.platform.machines import Process
 
 REQUESTS_PER_S: Final = 100
 """The request rate at each HAProxy."""

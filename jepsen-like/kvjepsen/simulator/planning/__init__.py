@@ -1,0 +1,1 @@
+"""The plan of a simulated run, and how it is drawn from a seed."""

@@ -1,0 +1,1 @@
+"""Runs one plan or many seeds, also with workers, and shrinks a plan that fails."""
