@@ -8,7 +8,7 @@ clear (sequence number, salt, where the segment before it ended, term, vote, ...
 modified header cannot be decrypted. So
 
 - a rotation only changes the active key: new files use it, old ones stay readable for as long as their key is in
-  the key file, and are gone once the log was cut and a new snapshot taken (`kvstore.node.recovery.snapshots` sees to
+  the key file, and are gone once the log was cut and a new snapshot taken (`kvstore.node.snapshots.compaction` sees to
   both);
 - a file without its key, or with another key under the same number, is distinguished from a damaged one (`WrongKey`),
   before anything is used or changed: a wrong key never looks like an empty store.

@@ -1,4 +1,4 @@
-"""The services of one node: writes and reads by level, leases, watches, membership and recovery.
+"""The services of one node: writes and reads by level, leases, watches, membership, snapshots and recovery.
 
 Where each level is implemented:
 
@@ -19,8 +19,10 @@ From the top down; each part imports only those below it:
     writes/       writes at QUORUM and ALL
     reads/        reads at every level
     membership/   adding and removing members, and their status
-    recovery/     snapshots, backups and restores
+    recovery/     restores, and recovery from a lost majority
+    backups/      backups, on request and on a schedule
     gossip/       reports between members, outside the log
+    snapshots/    snapshots, and compaction of the log
     hinted/       writes at ONE: the hint log and its handoff
     clocks/       stamps, log time and the expiry clock
     admission/    the leader's queue of proposals, and its checks

@@ -15,11 +15,11 @@ from kvstore.encryption.envelope import Vault
 from kvstore.encryption.reloader import KeyReloader
 from kvstore.model.features import LEVEL
 from kvstore.model.lineage import BACKUP_REVISION
+from kvstore.node.backups.backup_schedule import ScheduledBackups
 from kvstore.node.base.alarms import CERTIFICATE_EXPIRED, Alarm
 from kvstore.node.health.database_alarms import update_database_alarms, update_table_alarm
 from kvstore.node.local.watches import Watches
 from kvstore.node.node import Node
-from kvstore.node.recovery.backup_schedule import ScheduledBackups
 from kvstore.raft.busy_reports import BusyReports
 from kvstore.runtime.busy_reporter import BusyReporter
 from kvstore.runtime.memory_guard import MemoryGuard

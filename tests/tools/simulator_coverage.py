@@ -36,7 +36,7 @@ _GOALS: Final = (
     # About 2.5% of these branches need a broken safety rule or a malformed message, which no passing run has.
     _Goal(("raft/",), percent=95, floor=93),
     _Goal(("node/",), percent=85),
-    _Goal(("node/recovery/",), percent=75),
+    _Goal(("node/snapshots/", "node/backups/", "node/recovery/"), percent=75),
     _Goal(("state/",), percent=80),
     _Goal(("storage/",), percent=75),
     _Goal(("auth/", "service/"), percent=60),

@@ -1,4 +1,4 @@
-"""Recovery of the data directory: snapshots, backups, restores, key rotation and full disks.
+"""Recovery: a new cluster from a backup or from surviving directories, and what a node checks when it starts.
 
 May import the parts that `kvstore.node` lists below it, and the layers below that package.
 """

@@ -20,7 +20,6 @@ from kvstore.node.recovery.pending_writes import (
     handoff_commands,
     lost_pending_writes,
 )
-from kvstore.node.recovery.snapshot_origin import read_origin
 from kvstore.node.recovery.survivors import (
     UNKNOWN_IDENTITY,
     MergedLog,
@@ -30,6 +29,7 @@ from kvstore.node.recovery.survivors import (
     merge_logs,
     read_survivor,
 )
+from kvstore.node.snapshots.snapshot_origin import read_origin
 from kvstore.raft.membership import latest_configuration
 from kvstore.state.machine import Machine
 from kvstore.state.snapshots.snapshot import CorruptSnapshot

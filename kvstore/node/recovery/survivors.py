@@ -25,7 +25,7 @@ from kvstore.model.membership import Configuration, Member
 from kvstore.node.base.directory import DIVERGED_MARKER_PREFIX, IDENTITY_FILE, Identity, has_identity, read_identity
 from kvstore.node.hinted.records import DIRECTORY as HINTS_DIRECTORY
 from kvstore.node.recovery.end_markers import check_end_marker, writes_end_markers
-from kvstore.node.recovery.snapshot_origin import read_origin
+from kvstore.node.snapshots.snapshot_origin import read_origin
 from kvstore.storage.disk import Disk
 from kvstore.storage.entry import REGULAR_ENTRY, EntryId, LogEntry
 from kvstore.storage.read_errors import suppress_read_error

@@ -136,7 +136,7 @@ def test_snapshot_transfer_survives_lost_chunk_replies(cluster, monkeypatch):
 )
 def test_a_follower_loads_a_snapshot_in_slices(cluster, monkeypatch, interruption):
     monkeypatch.setattr(snapshot, "SNAPSHOT_FRAME_RECORDS", 10)
-    monkeypatch.setattr("kvstore.node.recovery.snapshot_receiver.SNAPSHOT_LOAD_SLICE_BYTES", 1)
+    monkeypatch.setattr("kvstore.node.snapshots.snapshot_receiver.SNAPSHOT_LOAD_SLICE_BYTES", 1)
     away = follower(cluster)
     leader = cluster.leader()
 

@@ -13,7 +13,7 @@ from kvstore.testing.cluster import NodeFailed
     [
         "kvstore.node.leases.leases.LeaseKeeper._run_as_leader",
         "kvstore.node.leases.lease_timers.LeaseTimers._start_timers_gradually",
-        "kvstore.node.recovery.disk_recovery.DiskRecovery._drop_old_log_segments",
+        "kvstore.node.snapshots.disk_recovery.DiskRecovery._drop_old_log_segments",
         "kvstore.transport.peers._Dialer._wait_until_closed",
     ],
 )

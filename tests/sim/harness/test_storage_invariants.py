@@ -9,8 +9,8 @@ import structlog
 from kvjepsen.simulator.checks.logged_errors import failing_on_logged_exceptions
 from kvjepsen.simulator.planning.plan import BACKUPS, PUT, Operation, Schedule
 from kvjepsen.simulator.running.run import run
-from kvstore.node.recovery.backup_directory import BackupDirectory
-from kvstore.node.recovery.snapshots import Compaction
+from kvstore.node.backups.backup_directory import BackupDirectory
+from kvstore.node.snapshots.compaction import Compaction
 from kvstore.storage.snapshots import SnapshotWriter
 from kvstore.testing import NodeFailed
 from tests.support.store.sim_levels import three_nodes

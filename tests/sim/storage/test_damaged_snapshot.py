@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from kvstore.errors import CorruptData
-from kvstore.node.recovery import snapshot_repair
+from kvstore.node.snapshots import snapshot_repair
 from kvstore.raft.progress import SnapshotTransfer
 from kvstore.storage.snapshots import check_snapshot
 from kvstore.testing import SimCluster

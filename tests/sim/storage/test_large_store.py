@@ -12,7 +12,7 @@ from kvstore.encryption.envelope import Vault
 from kvstore.model import commands
 from kvstore.model.settings import HISTORY_BYTES_MAX
 from kvstore.node.node import Node
-from kvstore.node.recovery import snapshot_interval
+from kvstore.node.snapshots import snapshot_interval
 from kvstore.raft.context import RaftSettings
 from kvstore.state import contents
 from kvstore.state.snapshots import snapshot

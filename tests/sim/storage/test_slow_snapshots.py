@@ -13,7 +13,7 @@ import pytest
 from kvstore import limits
 from kvstore.errors import DeadlineExceeded
 from kvstore.model.settings import HISTORY_BYTES_MAX
-from kvstore.node.recovery import snapshot_receiver
+from kvstore.node.snapshots import snapshot_receiver
 from kvstore.node.store import BackupPending
 from kvstore.raft.context import RaftSettings
 from kvstore.state import contents

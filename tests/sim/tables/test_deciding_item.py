@@ -27,7 +27,7 @@ from kvstore.model.txn_steps import Get
 from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.node.hinted.receipts import acknowledgement_stamp
-from kvstore.node.recovery.record_check import verify_records
+from kvstore.node.snapshots.record_check import verify_records
 from kvstore.raft.staleness import StalenessTracker
 from kvstore.redis.patterns import Glob
 from kvstore.redis.transactions.claims import Claims

@@ -25,10 +25,10 @@ from kvjepsen.simulator.workloads.base import FinalLog, SimWorkload
 from kvstore.encryption.envelope import Vault
 from kvstore.encryption.keys import PLAIN, KeyRing
 from kvstore.errors import CorruptData, LocalError, StorageFull
+from kvstore.node.backups import backup_schedule
 from kvstore.node.base.alarms import SNAPSHOT_DAMAGED
 from kvstore.node.base.directory import Bootstrap, DataDirectory, open_directory
 from kvstore.node.node import Node
-from kvstore.node.recovery import backup_schedule
 from kvstore.state.machine import Machine
 from kvstore.state.snapshots.snapshot import CorruptSnapshot
 from kvstore.storage.disk import Disk

@@ -22,7 +22,7 @@ from kvstore import limits
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, StorageFull
 from kvstore.model import commands
 from kvstore.model.primitives import Level
-from kvstore.node.recovery.disk_recovery import FOLLOWER_SNAPSHOT_BYTES_MAX
+from kvstore.node.snapshots.disk_recovery import FOLLOWER_SNAPSHOT_BYTES_MAX
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SimNode
 from kvstore.util.tasks import Tasks

@@ -6,9 +6,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from kvstore import limits
-from kvstore.node.recovery.disk_recovery import DiskRecovery
-from kvstore.node.recovery.key_rotation import KeyRotation
-from kvstore.node.recovery.snapshot_pacing import SnapshotPacing
+from kvstore.node.snapshots.disk_recovery import DiskRecovery
+from kvstore.node.snapshots.key_rotation import KeyRotation
+from kvstore.node.snapshots.snapshot_pacing import SnapshotPacing
 from kvstore.testing.loop import SimLoop, VirtualTime
 from tests.support.virtual_time import on_virtual_time
 

@@ -16,7 +16,7 @@ from kvstore.encryption.envelope import Vault
 from kvstore.errors import KvError
 from kvstore.node.base.request_timeouts import Expired
 from kvstore.node.hinted.hints import HintLog
-from kvstore.node.recovery.snapshots import Compaction
+from kvstore.node.snapshots.compaction import Compaction
 from kvstore.state.machine import MachineOwner
 from kvstore.storage.journal import Journal
 from kvstore.storage.segments import last_index_before_key

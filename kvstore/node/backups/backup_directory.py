@@ -22,7 +22,7 @@ from typing import Final, NamedTuple, Protocol
 
 from kvstore.encryption.envelope import Vault, WrongKey
 from kvstore.errors import CorruptData, StorageFull
-from kvstore.node.recovery.snapshot_origin import read_origin
+from kvstore.node.snapshots.snapshot_origin import read_origin
 from kvstore.storage.disk import Disk, make_durable_directory
 from kvstore.storage.large_file import LargeFileWriter
 from kvstore.storage.segments import DISK_FULL_ERRNOS

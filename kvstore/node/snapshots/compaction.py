@@ -17,8 +17,8 @@ from kvstore.errors import CorruptData, InternalError, StorageFull
 from kvstore.model.membership import Configuration
 from kvstore.node.base.alarms import SNAPSHOT_FAILED, Alarm, Alarms
 from kvstore.node.base.request_timeouts import RequestTimeouts
-from kvstore.node.recovery.snapshot_interval import STAGGER_SHARE, SnapshotInterval
-from kvstore.node.recovery.snapshot_pacing import SnapshotPacing, take_frames
+from kvstore.node.snapshots.snapshot_interval import STAGGER_SHARE, SnapshotInterval
+from kvstore.node.snapshots.snapshot_pacing import SnapshotPacing, take_frames
 from kvstore.raft.context import RaftSettings
 from kvstore.state.machine import Machine, MachineOwner
 from kvstore.state.snapshots.snapshot import CorruptSnapshot

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.errors import CorruptData, StorageFull
 from kvstore.model import commands
-from kvstore.node.recovery import snapshot_receiver
+from kvstore.node.snapshots import snapshot_receiver
 from kvstore.storage.snapshots import SnapshotStore
 from kvstore.testing.disk import LOST
 from kvstore.util.tasks import Tasks

@@ -13,7 +13,7 @@ from kvstore.errors import KvError
 from kvstore.node.base.alarms import SNAPSHOT_DAMAGED, Alarm, Alarms
 from kvstore.node.base.context import NodeContext
 from kvstore.node.base.request_timeouts import Expired
-from kvstore.node.recovery.snapshots import Compaction, Offload
+from kvstore.node.snapshots.compaction import Compaction, Offload
 from kvstore.storage.snapshots import SnapshotStore
 from kvstore.util.tasks import Tasks
 

@@ -1,7 +1,7 @@
 """The free space that backups leave for the log and the next snapshot."""
 
 from kvstore import limits
-from kvstore.node.recovery.snapshot_interval import SnapshotInterval
+from kvstore.node.snapshots.snapshot_interval import SnapshotInterval
 from kvstore.storage.snapshots import SnapshotStore
 from tests.support.store.journal_model import node_disk
 from tests.support.store.snapshot_files import FRAMES, save

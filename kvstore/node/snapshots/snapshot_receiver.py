@@ -10,8 +10,8 @@ from contextlib import closing
 from functools import partial
 from typing import Final
 
-from kvstore.node.recovery.snapshot_pacing import take_frames
-from kvstore.node.recovery.snapshots import Offload
+from kvstore.node.snapshots.compaction import Offload
+from kvstore.node.snapshots.snapshot_pacing import take_frames
 from kvstore.state.machine import Machine
 from kvstore.storage.snapshots import IncomingSnapshot, SnapshotInfo, SnapshotStore
 from kvstore.util.tasks import Tasks

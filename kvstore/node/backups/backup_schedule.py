@@ -1,4 +1,4 @@
-"""Scheduled backups into a directory. `kvstore.node.recovery.backup_directory` decides which of them are kept.
+"""Scheduled backups into a directory. `kvstore.node.backups.backup_directory` decides which of them are kept.
 
 A backup that is due waits until the node can serve (`kvstore.node.health.health`). Operators restore the newest file,
 so it must not come from a member that is new, lags or is cut off. A backup gets its final name once it is durable and
@@ -26,10 +26,10 @@ from kvstore import limits
 from kvstore.encryption.envelope import NO_KEYS, Vault, WrongKey
 from kvstore.errors import CorruptData, KvError
 from kvstore.model.primitives import Level
+from kvstore.node.backups.backup_directory import BackupDirectory, NodeSpace
+from kvstore.node.backups.backup_directory import Schedule as Schedule
+from kvstore.node.backups.backups import Backup, Backups
 from kvstore.node.base.alarms import BACKUP_FAILED, Alarm, Alarms
-from kvstore.node.recovery.backup_directory import BackupDirectory, NodeSpace
-from kvstore.node.recovery.backup_directory import Schedule as Schedule
-from kvstore.node.recovery.backups import Backup, Backups
 from kvstore.storage.disk import Disk
 from kvstore.util.plurals import plural
 from kvstore.util.tasks import Tasks

@@ -11,9 +11,9 @@ import pytest
 
 from kvstore.encryption.envelope import NO_KEYS
 from kvstore.model.lineage import FOUNDED_MS
+from kvstore.node.backups.backup_directory import BackupDirectory
+from kvstore.node.backups.backup_schedule import Schedule, ScheduledBackups
 from kvstore.node.base.alarms import Alarms
-from kvstore.node.recovery.backup_directory import BackupDirectory
-from kvstore.node.recovery.backup_schedule import Schedule, ScheduledBackups
 from kvstore.node.recovery.new_cluster import verify
 from kvstore.storage.disk import OsDisk, write_file_atomically
 from kvstore.storage.snapshots import SnapshotStore
@@ -417,7 +417,7 @@ async def test_lower_keep_frees_space_without_a_new_backup(tmp_path):
 
 
 async def test_backup_that_was_damaged_after_it_was_written_does_not_displace_the_last_good_one(tmp_path, monkeypatch):
-    monkeypatch.setattr("kvstore.node.recovery.backup_schedule.ROOM_CHECK_S", 0.001)
+    monkeypatch.setattr("kvstore.node.backups.backup_schedule.ROOM_CHECK_S", 0.001)
     disk = SharedDisk(tmp_path, days=2, spare=5)
     scheduled, alarms = disk.start()
     await eventually(lambda: scheduled.made_total)

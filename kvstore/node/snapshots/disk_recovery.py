@@ -21,7 +21,7 @@ from kvstore.errors import KvError, StorageFull
 from kvstore.model import commands
 from kvstore.node.admission.proposals import NotProposed, Proposals
 from kvstore.node.base.request_timeouts import Expired
-from kvstore.node.recovery.snapshots import Compaction
+from kvstore.node.snapshots.compaction import Compaction
 from kvstore.raft.node import RaftNode
 from kvstore.state.machine import MachineOwner
 from kvstore.storage.snapshots import SnapshotStore

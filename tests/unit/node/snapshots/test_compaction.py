@@ -10,7 +10,7 @@ from kvstore.errors import InternalError
 from kvstore.model.membership import Configuration
 from kvstore.node.base.alarms import Alarms
 from kvstore.node.base.request_timeouts import RequestTimeouts
-from kvstore.node.recovery.snapshots import Compaction
+from kvstore.node.snapshots.compaction import Compaction
 from kvstore.raft.context import RaftSettings
 from tests.support.store.machines import new_machine
 

@@ -19,8 +19,8 @@ from kvstore.errors import DeadlineExceeded, InternalError, Overloaded
 from kvstore.model.primitives import Level
 from kvstore.node.base.context import NodeContext
 from kvstore.node.base.request_timeouts import NOT_CAUGHT_UP_DETAIL, Expired
-from kvstore.node.recovery.snapshot_repair import SnapshotRepair
-from kvstore.node.recovery.snapshots import Compaction, Offload
+from kvstore.node.snapshots.compaction import Compaction, Offload
+from kvstore.node.snapshots.snapshot_repair import SnapshotRepair
 from kvstore.node.store import BackupPending
 from kvstore.storage.disk import File
 from kvstore.storage.snapshots import SnapshotInfo
