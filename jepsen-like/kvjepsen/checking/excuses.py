@@ -66,11 +66,6 @@ class Excuse(Enum):
 
     # Feature levels
     HELD_LEVEL = "known fault of a held feature level", "Corrections and operations of the higher level stay off", _HOLD
-    HELD_LEVEL_LOAD = (
-        "load left out at a held feature level",
-        "Corrections and operations of the higher level stay off",
-        _HOLD,
-    )
     UNKNOWN_HOLD = (
         "hold of an absent founder ignored",
         "It does not wait for a member that has never connected",
@@ -134,7 +129,6 @@ SKIPS: Final = frozenset(
         Excuse.LATE_FOUNDER,
         Excuse.SINGLE_MOVE,
         Excuse.FAILED_REMOVAL,
-        Excuse.HELD_LEVEL_LOAD,
         Excuse.LOADED_LEADER,
         Excuse.AUTH_UNKNOWN,
         Excuse.LISTING,

@@ -2,7 +2,6 @@
 
     half-quorum     QUORUM is acknowledged when half of an even cluster is alive, as the documented formula predicts
     one-by-leader   ONE is acknowledged only by a node that knows a leader
-    first-use-all   the feature level rises only at the first use of a feature, which therefore needs every member
     blind-resend    a write that meets a change of leader is sent again, although it may have been applied
     drops-pending   a recovery leaves out the pending writes at ONE
     longest-log     a recovery takes the longest log, whatever its term
@@ -10,19 +9,15 @@
 In a simulation, use `with MUTANTS[name]()`. For a real cluster, see kvjepsen.programs.mutant_server.
 """
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import Final
 from unittest import mock
-from weakref import WeakKeyDictionary
 
 from kvjepsen.mutants import Mutant, Patch
 from kvstore.errors import KvError
 from kvstore.model.commands import Op, Put
-from kvstore.model.operations import required_level
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
-from kvstore.node.admission.feature_level import Announcements, FeatureLevel
 from kvstore.node.hinted.local_writes import LocalWrites
 from kvstore.node.recovery import log_replay
 from kvstore.node.recovery.survivors import MergedLog, Survivor, merge_logs
@@ -77,28 +72,6 @@ def level_one_needs_a_leader() -> Patch:
     return mock.patch.object(LocalWrites, "write_all", write_all)
 
 
-@contextmanager
-def first_use_needs_all_members() -> Iterator[None]:
-    """A leader raises the feature level no further than its writes have required, as version 0.11 did."""
-    allows = FeatureLevel.allows
-    lowest = Announcements.lowest
-    required: WeakKeyDictionary[Announcements, int] = WeakKeyDictionary()
-
-    def note_required_level(self: FeatureLevel, ops: Sequence[Op]) -> bool:
-        required[self._announcements] = max(required.get(self._announcements, 1), *map(required_level, ops))
-        return allows(self, ops)
-
-    def lowest_required(self: Announcements) -> int | None:
-        level = lowest(self)
-        return None if level is None else min(level, required.get(self, 1))
-
-    with (
-        mock.patch.object(FeatureLevel, "allows", note_required_level),
-        mock.patch.object(Announcements, "lowest", lowest_required),
-    ):
-        yield
-
-
 def resend_after_failover() -> Patch:
     """After a failover, a follower overlooks its forwarded writes in the log, and sends them again."""
     return mock.patch.object(IssuedTickets, "on_entry", return_value=None)
@@ -121,7 +94,6 @@ def recovery_takes_the_longest_log() -> Patch:
 MUTANTS: Final[dict[str, Mutant]] = {
     "half-quorum": half_quorum,
     "one-by-leader": level_one_needs_a_leader,
-    "first-use-all": first_use_needs_all_members,
     "blind-resend": resend_after_failover,
     "drops-pending": recovery_drops_pending_writes,
     "longest-log": recovery_takes_the_longest_log,

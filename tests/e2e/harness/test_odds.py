@@ -177,20 +177,6 @@ async def test_broken_level_misses_its_prediction_only_at_that_level(mutant: str
 
 
 @pytest.mark.long
-async def test_trial_on_a_new_cluster_detects_a_first_use_that_needs_every_member() -> None:
-    trials = [Trial(3, (), leader_failed=False), Trial(3, ("n1",), leader_failed=False)]
-    results = Results(folder=None, seed=1, fault="kill", simulated=False)
-    open_cluster = real_cluster_factory("kill", print, "first-use-all")
-
-    await run_trials(trials, results, open_cluster, jobs=1, budget_s=120)
-
-    assert results.problems == []
-    first, second = results.observations
-    assert (first.trial, first.new_cluster, second.new_cluster) == (trials[1], True, False)
-    assert "(upgrade_incomplete)" in first.wrong[0]
-
-
-@pytest.mark.long
 async def test_writes_in_flight_detect_a_store_that_applies_them_twice() -> None:
     async with real_cluster_factory("pause", print, "blind-resend")(3) as cluster:
         for number in range(40):  # until the fault meets a write that is replicated and not yet answered

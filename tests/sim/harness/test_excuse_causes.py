@@ -74,12 +74,13 @@ class Scene:
 
 @pytest.fixture
 def new_scene(monkeypatch, request):
-    def start(level=None):
-        cluster = three_nodes(feature_level_max=level)
+    monkeypatch.setitem(settings._DEFAULTS, settings.TOMBSTONES_MAX, TOMBSTONES)
+
+    def start():
+        cluster = three_nodes()
         request.addfinalizer(cluster.close)
         return Scene(cluster)
 
-    monkeypatch.setitem(settings._DEFAULTS, settings.TOMBSTONES_MAX, TOMBSTONES)
     return start
 
 
@@ -94,12 +95,10 @@ def test_unreachable_holder_needs_a_fault_of_that_holder(new_scene, kind, target
 
 
 @pytest.mark.parametrize(
-    ("level", "deletes", "excuses"),
-    [(None, TOMBSTONES - 1, {}), (None, TOMBSTONES, {"no_tombstone": 1}), (11, 0, {"held_level": 1})],
-    ids=["tombstone kept", "tombstone dropped", "held level"],
+    ("deletes", "excuses"), [(TOMBSTONES - 1, {}), (TOMBSTONES, {"no_tombstone": 1})], ids=["kept", "dropped"]
 )
-def test_key_may_come_back_if_its_delete_is_forgotten(new_scene, level, deletes, excuses):
-    scene = new_scene(level)
+def test_key_may_come_back_if_its_delete_is_forgotten(new_scene, deletes, excuses):
+    scene = new_scene()
     scene.put_and("delete")
     scene.delete_other_keys(deletes)
     assert scene.final_excuses() == excuses
@@ -116,16 +115,9 @@ def test_key_that_comes_back_too_early_is_a_violation(new_scene, monkeypatch):
         scene.final_excuses()
 
 
-def test_put_may_lose_to_a_dropped_tombstone_at_level_10(new_scene):
-    scene = new_scene(level=10)
-    scene.put_and()
-    scene.delete_other_keys(TOMBSTONES + 1)
-    assert scene.final_excuses() == {"held_level": 1}
-
-
 def test_put_that_is_lost_before_any_tombstone_is_dropped_is_a_violation(new_scene, monkeypatch):
     monkeypatch.setattr("kvstore.state.effects.hint_order.last_written", lambda *_: (1 << 63, 0, "", 0))
-    scene = new_scene(level=10)
+    scene = new_scene()
     scene.put_and()
     scene.delete_other_keys(TOMBSTONES)
 
@@ -218,12 +210,10 @@ def test_lost_disk_excuses_only_what_was_not_handed_off(new_scene, monkeypatch, 
 
 
 @pytest.mark.parametrize(
-    ("level", "is_held_up", "expected"),
-    [(None, False, [False, False]), (None, True, [True, False]), (11, True, [True, True])],
-    ids=["handed off", "held up", "held up at level 11"],
+    ("is_held_up", "expected"), [(False, [False, False]), (True, [True, False])], ids=["handed off", "held up"]
 )
-def test_late_copy_counts_only_until_the_acknowledged_one_is_in_the_log(new_scene, level, is_held_up, expected):
-    scene = new_scene(level)
+def test_late_copy_counts_only_until_the_acknowledged_one_is_in_the_log(new_scene, is_held_up, expected):
+    scene = new_scene()
     cluster = scene.cluster
     recorded = History().invoke("put", b"k", b"v", scene.holder, "one", cluster.time.now)
     if is_held_up:

@@ -187,16 +187,3 @@ def test_broken_level_is_detected_by_failing_subsets_of_nodes(
         observations = run_trials(exhaustive_trials(n), fault)
     assert {each for one in observations for each in ("one", "quorum", "all") if one.mismatch(each)} == {level}
     assert evaluate(observations, [0.1], unreached=[], problems=[]).verdict == "refuted"
-
-
-MINORITY_FAILS = Trial(3, ("n1",), leader_failed=False)
-
-
-def test_first_use_that_needs_every_member_is_detected_although_plain_puts_are_served() -> None:
-    with MUTANTS["first-use-all"]():
-        (one_down,) = run_trials([MINORITY_FAILS], "kill")
-
-    assert "(upgrade_incomplete)" in one_down.wrong[0]
-
-    evaluation = evaluate([one_down], [0.1], unreached=[], problems=[])
-    assert (evaluation.verdict, {cell["mismatches"] for cell in evaluation.cells}) == ("refuted", {0})

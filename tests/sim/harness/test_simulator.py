@@ -25,6 +25,7 @@ from kvjepsen.simulator.running.shrink import shrink
 from kvjepsen.simulator.running.workers import run_with_workers
 from kvstore.errors import MembersUnreachable
 from kvstore.model import commands
+from kvstore.model.features import LEVEL
 from kvstore.model.membership import Configuration, Member
 from kvstore.model.primitives import Stamp
 from kvstore.raft.core import LEADER
@@ -44,7 +45,7 @@ MIXED_PLAN = plan(
     fault(2.2, 2.6, "crash", "n2", amount=5),
     fault(2.8, 3.0, "power", "n3"),
 )
-HELD_PLAN = MIXED_PLAN.with_faults([fault(0.0, 1.1, "hold", "n3", amount=8)])
+HELD_PLAN = MIXED_PLAN.with_faults([fault(0.0, 1.1, "hold", "n3", amount=LEVEL - 1)])
 
 
 def problems(results: list[Result]) -> dict[int, str]:

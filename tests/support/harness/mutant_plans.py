@@ -13,6 +13,7 @@ from kvjepsen.simulator.planning.plan import (
     Schedule,
     Shape,
 )
+from kvstore.model.features import LEVEL
 from tests.support.harness.plans import FIVE, THREE, fault, get, lead, plan, put, request
 
 
@@ -71,7 +72,7 @@ _RAFT = {
             fault(1.9, 5.0, "kill", "n1"),
         ),
     ),
-    "hold-ignored": Case("the held level has risen", plan(fault(0.0, 2.0, "hold", "n3", amount=8))),
+    "hold-ignored": Case("the held level has risen", plan(fault(0.0, 2.0, "hold", "n3", amount=LEVEL - 1))),
 }
 
 _READS = {

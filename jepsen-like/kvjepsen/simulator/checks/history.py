@@ -20,7 +20,6 @@ from typing import Final, NamedTuple
 
 from kvjepsen.checking.excuses import Excuse
 from kvstore import limits
-from kvstore.model.features import LEVEL
 from kvstore.model.results import Receipt, Record
 
 # How much faster or slower a simulated clock may run.
@@ -108,7 +107,6 @@ class InjectedFaults(NamedTuple):
     lost_disks: Mapping[str, float] = {}  # when each host last lost one
     rollbacks: Collection[DiskRollback] = ()
     clock_jumps_s: float = 0.0
-    lowest_feature_level: int = LEVEL
     tombstones_max: float = math.inf
     impaired_until_s: Mapping[str, float] = {}  # when the last fault that may hit each host ends
 

@@ -25,10 +25,6 @@ from kvjepsen.simulator.checks.history import History, InjectedFaults, RecordedO
 from kvstore.errors import NotFound
 
 CLOCK_DRIFT_S_MAX: Final = 1.0
-# The feature level from which nothing but a write of the value supersedes a write.
-ONLY_WRITES_SUPERSEDE: Final = 11
-# The feature level from which a write still supersedes older ones after a late copy has replaced it.
-REPLACED_WRITES_COUNT: Final = 13
 
 
 class Outcome(NamedTuple):
@@ -83,11 +79,6 @@ class Evidence:
         requests = (write.request for write in self.writes_between(key, after, until=before - 1))
         return any(request is not None and request.level == "one" and len(request.sent) > 1 for request in requests)
 
-    def may_have_backdated_too_far(self, key: bytes, after: float, before: float) -> bool:
-        """Whether a late copy between these revisions may have erased an earlier stamp, at a low feature level."""
-        is_held = self.faults.lowest_feature_level < REPLACED_WRITES_COUNT
-        return is_held and self.may_have_applied_late_copy(key, after, before)
-
     def may_have_lost_before(self, rival: RecordedOperation, write: RecordedOperation) -> bool:
         """Whether `rival` may have been superseded before `write` reached the log. Both are writes at level ONE."""
         outcome = self.outcomes.get(rival)
@@ -102,10 +93,6 @@ class Evidence:
     def may_have_stepped(self, since: int, until: int) -> bool:
         """Whether log time may have stepped between these revisions."""
         return self.faults.clock_jumps_s > 0
-
-    def may_have_met_old_rule(self, key: bytes, after: int, until: float) -> bool:
-        """Whether something between these revisions may have counted as a write of `key` at a low feature level."""
-        return self.faults.lowest_feature_level < ONLY_WRITES_SUPERSEDE
 
 
 def evidence_of_clients(history: History, faults: InjectedFaults) -> Evidence:
@@ -229,8 +216,6 @@ def _check_superseded(evidence: Evidence, write: RecordedOperation, outcome: Out
 
     if any(_excuse_reversal(evidence, rival, write, outcome.decided_by) for rival in rivals if rival is not None):
         return
-    if Excuse.HELD_LEVEL.covers(evidence.may_have_met_old_rule(write.key, after, until), write):
-        return
     if _excuse_by_undone_write(evidence, write, outcome):
         return
 
@@ -245,8 +230,6 @@ def _check_applied(evidence: Evidence, write: RecordedOperation, revision: int) 
         if undone_at is None or undone is None or not _must_precede(write, undone):
             continue
         if Excuse.NO_TOMBSTONE.covers(evidence.may_have_dropped_tombstone(write.key, undone_at, revision), write):
-            continue
-        if Excuse.HELD_LEVEL.covers(evidence.may_have_backdated_too_far(write.key, undone_at, revision), write):
             continue
         if not _excuse_reversal(evidence, write, undone, revision):
             raise Violation(f"it has undone the later write of revision {undone_at}: {write}")
@@ -290,9 +273,7 @@ def _may_have_shown_rival(
     """Whether `read` may have shown another write of `key`, which its node took for later than `write`."""
     after = outcome.node_revision
     if not evidence.writes_between(key, after, until=read.revision):
-        met_old_rule = evidence.may_have_met_old_rule(key, after, until=read.revision)
-        if not Excuse.HELD_LEVEL.covers(met_old_rule, write):
-            return False
+        return False
     if outcome.revision is None or outcome.by_copy:
         return True
 
@@ -329,7 +310,5 @@ def _check_pending_value(evidence: Evidence, read: RecordedOperation, key: bytes
     until = outcome.decided_by
     if outcome.revision is not None or outcome.by_copy or evidence.writes_between(key, after, until):
         return  # it has won, or may have lost only after the read
-    if _excuse_by_undone_write(evidence, write, outcome):
-        return
-    if not Excuse.HELD_LEVEL.covers(evidence.may_have_met_old_rule(key, after, until), write):
+    if not _excuse_by_undone_write(evidence, write, outcome):
         raise Violation(f"a read at level one returned a superseded write: {read} / {write}")

@@ -27,7 +27,7 @@ class Hold(FaultKind):
     def draw(cls, rng: random.Random, plan: Schedule) -> list[PlannedFault]:
         if rng.random() > cls.chance:
             return []
-        level = rng.choice((LEVEL - 1, rng.randrange(1, LEVEL)))
+        level = LEVEL - 1
         holders = rng.sample(plan.nodes, rng.randint(1, len(plan.nodes)))
         return [
             PlannedFault(0.0, round(rng.uniform(1.0, FAULT_PHASE_S), 4), cls.name, (name,), level) for name in holders

@@ -1,7 +1,7 @@
 """Decides which deletions in the log the store has forgotten, and was allowed to forget.
 
-The manual promises to remember the last `tombstones_max` removals of any cause. From feature level 12 on, it also
-promises to remember as many deletes of clients, whether or not they found their key.
+The manual promises to remember the last `tombstones_max` removals of any cause, and as many deletes of clients,
+whether or not they found their key.
 
 A deletion counts as forgotten only if enough others have followed it in the log, and the replayed state has dropped it.
 The count alone is too generous, because a delete may not have been executed. The drop alone may be the store's fault.
@@ -9,7 +9,7 @@ The count alone is too generous, because a delete may not have been executed. Th
 
 import math
 from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from kvjepsen.simulator.invariants.replay import AppliedEntry
 from kvstore.model import commands, steps, txn_steps
@@ -20,8 +20,6 @@ from kvstore.state.base.records import RawTombstone
 from kvstore.state.contents import Contents
 from kvstore.state.ordering.delete_marks import DeleteMarks, Target
 from kvstore.state.ordering.tombstones import Tombstones
-
-DELETES_LEAVE_MARKS: Final = 12  # a feature level
 
 
 class _Deletion(NamedTuple):
@@ -84,11 +82,11 @@ class Deletions:
         self._deletions: list[_Deletion] = []
         self._requests: list[tuple[int, int, int]] = []  # log index, revision before it, deletes of keys at most
 
-        self.dropped_tombstones = _Drops(contents)
+        self._dropped_tombstones = _Drops(contents)
         self._dropped_marks = _Drops(contents)
         if tombstones_max < math.inf:
             # One entry can drop a key and then write it, so the state between two entries does not show every drop.
-            contents.tombstones = _ObservedTombstones(tombstones_max, self.dropped_tombstones.record)
+            contents.tombstones = _ObservedTombstones(tombstones_max, self._dropped_tombstones.record)
             contents.delete_marks = _ObservedMarks(self._dropped_marks.record)
 
     def record(self, entry: AppliedEntry) -> None:
@@ -116,7 +114,7 @@ class Deletions:
         """Whether the store must still know `deletion` by its tombstone, at the revision `until`."""
         removals = (other for other in self._deletions if other.is_removal)
         keys_removed_since = {other.key for other in removals if deletion.revision <= other.revision <= until}
-        is_dropped = self.dropped_tombstones.include(deletion.key, deletion.revision, until)
+        is_dropped = self._dropped_tombstones.include(deletion.key, deletion.revision, until)
         is_rightly_dropped = is_dropped and len(keys_removed_since) > self._tombstones_max
         return deletion.is_removal and not is_rightly_dropped
 
@@ -130,10 +128,8 @@ class Deletions:
 
 
 def _marked_deletes(entry: AppliedEntry, status: int) -> Iterator[tuple[bytes, int]]:
-    """The key and the revision of each plain delete in `entry` that had `status`, if such deletes left marks."""
-    for op, result, feature_level in entry.operations():
-        if feature_level < DELETES_LEAVE_MARKS:
-            continue
+    """The key and the revision of each plain delete in `entry` that had `status`."""
+    for op, result in entry.operations():
         if isinstance(op, commands.Delete | commands.HintedDelete) and result.status == status:
             yield op.key, result.revision
 

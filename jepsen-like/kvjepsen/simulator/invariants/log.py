@@ -7,37 +7,23 @@
 5. The rules of `kvjepsen.simulator.checks.level_one` hold for the exact revision at which each hint was decided.
 
 A write at level ONE that is retried at other nodes reaches the log as several hints with one name. These are its
-*copies*. The first in the log decides the write; a copy with an earlier stamp can still *backdate* it. The *old rules*
-are those below the feature level ONLY_WRITES_SUPERSEDE, where even a renewal could supersede a hint.
+*copies*. The first in the log decides the write; a copy with an earlier stamp can still *backdate* it.
 """
 
-import math
 from collections import Counter, defaultdict
 from itertools import pairwise
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks.history import History, InjectedFaults, RecordedOperation, Violation
-from kvjepsen.simulator.checks.level_one import (
-    ONLY_WRITES_SUPERSEDE,
-    REPLACED_WRITES_COUNT,
-    Evidence,
-    Outcome,
-    Write,
-    check_level_one,
-    next_revision_at_all,
-)
-from kvjepsen.simulator.invariants.deletions import DELETES_LEAVE_MARKS, Deletions, deletes_of_nothing
+from kvjepsen.simulator.checks.level_one import Evidence, Outcome, Write, check_level_one, next_revision_at_all
+from kvjepsen.simulator.invariants.deletions import Deletions, deletes_of_nothing
 from kvjepsen.simulator.invariants.replay import AppliedEntry, CommittedLog
 from kvstore.model.commands import KIND_CLOCK, Delete, HintedDelete, HintedPut, HintedWrite, Put, PutTtl
-from kvstore.model.primitives import ZERO_STAMP, Stamp
-from kvstore.model.results import APPLIED, DUPLICATE, GAP, NOT_FOUND, WRONG_EPOCH, OpResult
+from kvstore.model.primitives import Stamp
+from kvstore.model.results import APPLIED, DUPLICATE, GAP, WRONG_EPOCH, OpResult
 from kvstore.state.contents import Contents
 from kvstore.state.machine import Machine
-
-# Feature levels
-_EXPIRY_IS_NO_WRITE: Final = 9
-_EARLIEST_COPY_COUNTS: Final = 12
 
 
 class _Hint(NamedTuple):
@@ -52,8 +38,8 @@ class _Hint(NamedTuple):
     """The last revision that can have superseded it."""
     by_copy: bool
     """Whether another copy came first in the log, and so has decided the write."""
-    backdates_after: float
-    """After this revision, its stamp counts instead of that of a later copy."""
+    backdates_after: int
+    """The revision before its own entry. From then on, its stamp counts instead of that of a later copy."""
     position: int
     """The number of hints in the log before its first copy."""
 
@@ -80,14 +66,6 @@ class LogInvariants(Evidence):
         self._copy_stamps: defaultdict[tuple[bytes, int], list[Stamp]] = defaultdict(list)  # by key and revision
         self._deletions = Deletions(contents, faults.tombstones_max)
         self._clock_steps: list[int] = []  # the revisions at which log time was stepped
-
-        # What may excuse a violation at a low feature level.
-        self._drops_tombstones_from = math.inf  # the revision from which the store has dropped tombstones
-        # The revision and key of each expiry or renewal that counted as a write.
-        self._old_rule_changes: list[tuple[int, bytes]] = []
-        self._old_rules_until = 0  # the last revision below the level ONLY_WRITES_SUPERSEDE
-        self._old_backdating_until = 0  # the last revision below the level REPLACED_WRITES_COUNT
-        self._ignored_deletes: set[bytes] = set()  # keys; see `has_ignored_delete`
 
     def check_responses(self, log: CommittedLog) -> None:
         """Replay `log`, and check what must hold even while writes are in flight."""
@@ -146,10 +124,6 @@ class LogInvariants(Evidence):
     def _record_changes(self, entry: AppliedEntry) -> None:
         if entry.command.kind == KIND_CLOCK:
             self._clock_steps.append(entry.revision_before)
-        if entry.feature_level_before < ONLY_WRITES_SUPERSEDE:
-            self._old_rules_until = self.machine.revision
-        if entry.feature_level_before < REPLACED_WRITES_COUNT:
-            self._old_backdating_until = self.machine.revision
 
         for revision, key, record, previous in entry.changes:
             # Clients never write one value twice, so a change that keeps the value is a renewal.
@@ -158,25 +132,13 @@ class LogInvariants(Evidence):
                 self._stamps[key].append(_StampedValue(revision, record.stamp))
 
             is_client_delete = self._written.get(revision) == (key, None)
-            # Expiries and renewals counted as writes, each below a feature level of its own.
-            counts_as_write_below = _EXPIRY_IS_NO_WRITE if record is None else ONLY_WRITES_SUPERSEDE
             if has_new_value or is_client_delete:
                 self.writes[key].append(Write(revision, request=None))
-            elif entry.feature_level_before < counts_as_write_below:
-                self._old_rule_changes.append((revision, key))
 
     def _record_deletions(self, entry: AppliedEntry) -> None:
         self._deletions.record(entry)
         for key, place in deletes_of_nothing(entry):
             self.writes[key].append(Write(place, request=None))
-
-        for op, result, feature_level in entry.operations():
-            if feature_level < DELETES_LEAVE_MARKS and isinstance(op, Delete) and result.status == NOT_FOUND:
-                self._ignored_deletes.add(op.key)
-
-        has_dropped_tombstones = self.machine.stamp_floor != ZERO_STAMP
-        if has_dropped_tombstones:
-            self._drops_tombstones_from = min(self._drops_tombstones_from, entry.revision_before)
 
     def _record_hints(self, entry: AppliedEntry) -> None:
         origin = entry.command.origin
@@ -207,7 +169,7 @@ class LogInvariants(Evidence):
             # Its own entry has only writes of its own node, which cannot have superseded it.
             decided_by=entry.revision_before,
             by_copy=False,
-            backdates_after=entry.revision_before if entry.feature_level_before >= _EARLIEST_COPY_COUNTS else math.inf,
+            backdates_after=entry.revision_before,
             position=len(self._hints),
         )
         if op.idempotency_key is None or op.idempotency_key not in self._first_copies:
@@ -247,10 +209,6 @@ class LogInvariants(Evidence):
             for (written_key, revision), stamps in self._copy_stamps.items()
         )
 
-    def may_have_backdated_too_far(self, key: bytes, after: float, before: float) -> bool:
-        # `before` is exclusive, whereas `_old_backdating_until` is inclusive.
-        return self.may_have_applied_late_copy(key, after, min(before, self._old_backdating_until + 1))
-
     def may_have_lost_before(self, rival: RecordedOperation, write: RecordedOperation) -> bool:
         own_hint = self._hint_of(write)
         if own_hint is None or not super().may_have_lost_before(rival, write):
@@ -267,14 +225,7 @@ class LogInvariants(Evidence):
         hint = self._hint_of(write)
         if hint is None or hint.revision is None or not hint.by_copy:
             return False
-
-        if revision <= hint.backdates_after:
-            return True  # the earlier stamp did not count yet
-
-        # At a low feature level, a delete is backdated only through its tombstone.
-        needs_tombstone = hint.revision <= self._old_backdating_until
-        has_lost_tombstone = self._deletions.dropped_tombstones.include(hint.key, hint.revision, hint.backdates_after)
-        return needs_tombstone and has_lost_tombstone
+        return revision <= hint.backdates_after  # the earlier stamp did not count yet
 
     def has_hint(self, receipt: str) -> bool:
         """Whether the write with `receipt` was handed off."""
@@ -284,25 +235,8 @@ class LogInvariants(Evidence):
         """The revision at which `key` got `value`; 0 if it never did."""
         return next((revision for revision, effect in self._written.items() if effect == (key, value)), 0)
 
-    def has_ignored_delete(self, key: bytes) -> bool:
-        """Whether a delete of `key` found nothing, at a feature level where that left no trace."""
-        return key in self._ignored_deletes
-
-    def has_lost_hint_to_old_rule(self, key: bytes) -> bool:
-        """Whether a hint of `key` was superseded at a time when the dropped tombstones of other keys counted for it."""
-        superseded = (hint for hint in self._hints.values() if hint.key == key and hint.revision is None)
-        return any(self._drops_tombstones_from <= hint.decided_by <= self._old_rules_until for hint in superseded)
-
     def may_have_stepped(self, since: int, until: int) -> bool:
         return any(since <= revision <= until for revision in self._clock_steps)
-
-    def may_have_met_old_rule(self, key: bytes, after: int, until: float) -> bool:
-        # The stamp of a dropped tombstone used to count for every absent key.
-        began_under_old_rules = after < self._old_rules_until
-        had_dropped_tombstones = self._drops_tombstones_from <= min(until, self._old_rules_until)
-        if began_under_old_rules and had_dropped_tombstones:
-            return True
-        return any(changed_key == key and after < revision <= until for revision, changed_key in self._old_rule_changes)
 
     # -- the rules
 
@@ -365,8 +299,6 @@ class LogInvariants(Evidence):
             return
 
         if Excuse.STEP_BACK.covers(self.may_have_stepped(since, revision), stamp):
-            return
-        if Excuse.HELD_LEVEL.covers(self.may_have_backdated_too_far(key, after=since, before=revision + 1), stamp):
             return
         if not Excuse.NO_TOMBSTONE.covers(self.may_have_dropped_tombstone(key, since, revision), stamp):
             raise Violation(f"{key!r} went back to the stamp {stamp} at revision {revision}")

@@ -1,7 +1,7 @@
 """Each key of the clients that mix levels ends with its client's last write, even where a response had an excuse."""
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.records import ABSENT, Operation
+from kvjepsen.records import Operation
 from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.invariants.log import LogInvariants
 from kvjepsen.simulator.workloads.order import OrderClient, RequestSequence
@@ -48,11 +48,6 @@ def _excuse_by_tombstones(log: LogInvariants, sequence: RequestSequence, last_wr
     if last_write is None:
         return False
     key = str(last_write.key).encode()
-    if Excuse.HELD_LEVEL.covers(last_write.error == ABSENT and log.has_ignored_delete(key)):
-        return True
-    if Excuse.HELD_LEVEL.covers(last_write.level == "one" and log.has_lost_hint_to_old_rule(key)):
-        return True
-
     earlier_puts = (op for op in sequence.answered if op.i < last_write.i and (op.f, op.level) == ("write", "one"))
     revisions = (log.revision_of_put(key, b"%d" % op.i) for op in earlier_puts)
     was_forgotten = any(log.may_have_dropped_tombstone(key, 0, revision) for revision in revisions)

@@ -10,7 +10,6 @@
 from collections import Counter
 from collections.abc import Iterable
 from functools import partial
-from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks.history import Violation
@@ -25,8 +24,6 @@ from kvstore.model import steps
 from kvstore.model.commands import KIND_CLOCK, plain
 from kvstore.model.idempotency import unscoped_key
 from kvstore.state.machine import Machine
-
-_DEADLINES_STAY_FROM_LEVEL: Final = 9
 
 
 def watch_masters(workloads: Iterable[Workload]) -> None:
@@ -100,7 +97,7 @@ def _check_jobs(workload: JobsWorkload, log: CommittedLog) -> None:
     present: set[bytes] = set()
     left: set[bytes] = set()  # the jobs that have left the store
     held: dict[int, set[bytes]] = {}  # the jobs of each hand-out, after the previous entry
-    popped_at_level: dict[bytes, int] = {}
+    popped_queues: set[bytes] = set()  # those with a time to live
 
     for entry in log.replay(machine):
         index = entry.log_index
@@ -117,19 +114,16 @@ def _check_jobs(workload: JobsWorkload, log: CommittedLog) -> None:
             raise Violation(f"a job that had left is back at entry {index}: {min(returned)!r}")
         left |= before - present
 
-        for handout in handouts.values():
-            if handout.name.startswith(EXPIRING_PREFIX):
-                popped_at_level.setdefault(handout.name, machine.feature_level)
-        _check_deadlines(machine, index, popped_at_level)
+        popped_queues |= {handout.name for handout in handouts.values() if handout.name.startswith(EXPIRING_PREFIX)}
+        _check_deadlines(machine, index, popped_queues)
 
     workload.check_replies(present | left, left)
 
 
-def _check_deadlines(machine: Machine, index: int, popped_at_level: dict[bytes, int]) -> None:
+def _check_deadlines(machine: Machine, index: int, queues: set[bytes]) -> None:
     collections = machine.collections
-    for name, level in popped_at_level.items():
-        has_lost_ttl = collections.get(name) is not None and not collections.has_ttl(name)
-        if has_lost_ttl and not Excuse.HELD_LEVEL.covers(level < _DEADLINES_STAY_FROM_LEVEL, name):
+    for name in sorted(queues):
+        if collections.get(name) is not None and not collections.has_ttl(name):
             raise Violation(f"a queue lost its time to live when a job was put back at entry {index}: {name!r}")
 
 

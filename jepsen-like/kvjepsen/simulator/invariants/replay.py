@@ -5,9 +5,8 @@ from typing import NamedTuple
 
 from kvstore import limits
 from kvstore.model import commands
-from kvstore.model.commands import AtomicBatch, Command, HintedWrite, PlainOp, SetSetting
-from kvstore.model.features import FEATURE_LEVEL
-from kvstore.model.results import APPLIED, Change, OpResult
+from kvstore.model.commands import AtomicBatch, Command, HintedWrite, PlainOp
+from kvstore.model.results import Change, OpResult
 from kvstore.model.steps import Step
 from kvstore.state.base.records import record_of
 from kvstore.state.machine import Machine
@@ -19,7 +18,6 @@ class AppliedEntry(NamedTuple):
 
     log_index: int
     revision_before: int
-    feature_level_before: int
     command: Command
     results: list[OpResult]
     changes: list[Change]
@@ -30,14 +28,9 @@ class AppliedEntry(NamedTuple):
         batches = (op for op in map(commands.plain, self.command.ops) if isinstance(op, AtomicBatch))
         return [step for batch in batches for step in batch.steps]
 
-    def operations(self) -> Iterator[tuple[PlainOp | HintedWrite, OpResult, int]]:
-        """Each operation or hint with its result and its feature level, which can rise within an entry."""
-        feature_level = self.feature_level_before
-        ops = (*map(commands.plain, self.command.ops), *self.command.hints)
-        for op, result in zip(ops, self.results, strict=True):
-            yield op, result, feature_level
-            if isinstance(op, SetSetting) and op.name == FEATURE_LEVEL and result.status == APPLIED:
-                feature_level = max(feature_level, op.value)
+    def operations(self) -> Iterator[tuple[PlainOp | HintedWrite, OpResult]]:
+        """Each operation or hint with its result."""
+        return zip((*map(commands.plain, self.command.ops), *self.command.hints), self.results, strict=True)
 
 
 class CommittedLog(NamedTuple):
@@ -63,9 +56,8 @@ class CommittedLog(NamedTuple):
 
             command = commands.decode(data[1:])
             revision = machine.revision
-            feature_level = machine.feature_level
             results = machine.apply(index, term, command)
-            yield AppliedEntry(index, revision, feature_level, command, results, _last_changes(machine, revision))
+            yield AppliedEntry(index, revision, command, results, _last_changes(machine, revision))
 
     def final_state(self) -> Machine:
         """The state after the last entry."""

@@ -24,7 +24,6 @@ from kvjepsen.simulator.redis.client import outcome_of
 from kvjepsen.simulator.redis.workload import Workload
 from kvstore.client.transport import Reply
 from kvstore.etcd.records import LEASES_FROM
-from kvstore.model.features import NAMED_ADMINISTRATION
 from kvstore.model.settings import ALL_SETTING_BOUNDS, IDEMPOTENCY_WINDOW_MS, default_settings
 from kvstore.testing.loop import EPOCH_MS
 
@@ -75,8 +74,8 @@ class RequestsWorkload(Workload):
         self._exchanges: list[Exchange] = []
         self._sent_at_one: defaultdict[str, list[Write]] = defaultdict(list)
         """The writes at level ONE, by the node that they were sent to."""
-        self._name_may_be_ignored: dict[str, bool] = {}
-        """For each idempotency key that was sent: whether the feature level was too low for its route to honour it."""
+        self._names: list[str] = []
+        """The idempotency keys that were sent."""
         self._refused_values: list[bytes] = []
         self._shown = bytearray()
         """All successful responses."""
@@ -182,9 +181,7 @@ class RequestsWorkload(Workload):
             return [await self._send(node, token, request)]
 
         request.headers["Idempotency-Key"] = name
-        store = self.redis.cluster.node(node)
-        feature_level = store.machine.feature_level if store else 0
-        self._name_may_be_ignored[name] = "admin" in request.permission and feature_level < NAMED_ADMINISTRATION
+        self._names.append(name)
 
         replies = [await self._send(node, token, request)]
         if request.takes("level"):
@@ -252,8 +249,8 @@ class RequestsWorkload(Workload):
         `repeated_after_ms` has the log time between the first and the last entry of each name.
         """
         window_ms = default_settings()[IDEMPOTENCY_WINDOW_MS]
-        for name, may_be_ignored in self._name_may_be_ignored.items():
-            if not is_applied_twice(name, self._exchanges) or Excuse.HELD_LEVEL.covers(may_be_ignored):
+        for name in self._names:
+            if not is_applied_twice(name, self._exchanges):
                 continue
             has_expired = repeated_after_ms.get(name.encode(), 0) >= window_ms
             if not Excuse.EXPIRED_NAME.covers(has_expired):

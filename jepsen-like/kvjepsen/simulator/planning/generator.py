@@ -18,7 +18,6 @@ from kvjepsen.simulator.faults.gray import with_gray_faults
 from kvjepsen.simulator.faults.kinds import KINDS
 from kvjepsen.simulator.faults.processes import Kill
 from kvjepsen.simulator.faults.upgrades import Hold
-from kvjepsen.simulator.faults.wall_clocks import SetClock
 from kvjepsen.simulator.planning.client_plans import with_churn, with_clients
 from kvjepsen.simulator.planning.plan import (
     BACKUPS,
@@ -37,7 +36,6 @@ from kvjepsen.simulator.planning.plan import (
     SmallDisks,
 )
 from kvjepsen.simulator.redis.plan import RANDOM_REQUESTS, draw_workloads
-from kvstore.model.features import CLOCK_STEPS, DEADLINES
 from kvstore.model.settings import TOMBSTONES_MAX
 
 SPARES: Final = ("n8", "n9")
@@ -57,7 +55,6 @@ def make_schedule(seed: int, *, members: bool = False, operations: int = _OPERAT
 
     plan = _with_faults(plan)
     plan = with_gray_faults(plan)
-    plan = _with_tolerable_holds(plan)
     plan = _with_aimed_faults(plan)
 
     plan = _with_workloads(plan, operations)
@@ -125,25 +122,6 @@ def _with_faults(plan: Schedule, without: Sequence[str] = ()) -> Schedule:
     for name, draw in COMBINED.items():
         faults += draw(plan.random(name), plan)
     return plan.with_faults(faults)
-
-
-def _with_tolerable_holds(plan: Schedule) -> Schedule:
-    """Raise each hold of the feature level to the lowest level at which the plan's other faults can be checked."""
-    lowest_level = 0
-    if plan.has_gray_faults:
-        # A gray fault can keep the level from rising, and every kind of write has to be served.
-        lowest_level = DEADLINES
-    if plan.has_fault(SetClock.name):
-        # Below this level log time cannot step, so a jump ages events and idempotency keys, as documented.
-        lowest_level = max(lowest_level, CLOCK_STEPS)
-
-    faults = tuple(
-        fault._replace(amount=max(fault.amount, lowest_level)) if fault.kind == Hold.name else fault
-        for fault in plan.faults
-    )
-    if faults == plan.faults:
-        return plan
-    return plan._replace(faults=faults).excluding(Excuse.HELD_LEVEL_LOAD)
 
 
 def _with_aimed_faults(plan: Schedule) -> Schedule:

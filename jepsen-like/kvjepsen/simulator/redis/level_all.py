@@ -9,7 +9,6 @@ from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks.history import Violation
-from kvjepsen.simulator.checks.level_one import ONLY_WRITES_SUPERSEDE
 from kvjepsen.simulator.redis.client import Command, Connection, Failure, Reply
 from kvjepsen.simulator.redis.workload import Workload
 
@@ -50,8 +49,6 @@ class LevelAllWorkload(Workload):
 
         sent_s = self.now
         voter_since = self._voter_since(writer.node)
-        holder = self.redis.cluster.node(writer.node)
-        is_level_low = holder is not None and holder.machine.feature_level < ONLY_WRITES_SUPERSEDE
         if await writer.request(("SET", key, 7)) != [b"OK"]:
             return
         replies = await other.request(*pipeline)
@@ -62,16 +59,8 @@ class LevelAllWorkload(Workload):
 
         self.counts["commands_at_all"] += 1
         has_lost_disk = self.redis.cluster.wiped_at_s.get(writer.node, 0.0) >= sent_s
-        if replies[-1] == expected or Excuse.LOST_DISK.covers(has_lost_disk):
-            return
-
-        # At a low feature level, the dropped tombstone of any key can supersede the write of a new one.
-        if not Excuse.HELD_LEVEL.covers(database == _DATABASE and is_level_low and self._has_dropped_tombstones()):
+        if replies[-1] != expected and not Excuse.LOST_DISK.covers(has_lost_disk):
             raise Violation(f"a command at level all misses a write at {writer.node}: {pipeline} gave {replies}")
-
-    def _has_dropped_tombstones(self) -> bool:
-        nodes = filter(None, map(self.redis.cluster.node, self.redis.cluster.processes))
-        return any(node.machine.stamp_floor.ms for node in nodes)
 
     def _voter_since(self, name: str) -> int | None:
         """The index of the leader's configuration, if `name` is one of its voters."""

@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.redis.commands import TTL_S
 from kvjepsen.simulator.checks.history import Violation
-from kvjepsen.simulator.checks.level_one import ONLY_WRITES_SUPERSEDE
 from kvjepsen.simulator.redis.client import Command, Connection, Failure, outcome_of
 from kvjepsen.simulator.redis.workload import Workload
 
@@ -69,12 +68,6 @@ class LevelOneWorkload(Workload):
 
     async def _touch(self, connection: Connection, key: str, value: bytes | None) -> None:
         """Send commands that change neither the old value of `key` nor the new `value`."""
-        node = self.redis.cluster.node(connection.node)
-        if node is None:
-            return
-        if Excuse.HELD_LEVEL_LOAD.covers(node.machine.feature_level < ONLY_WRITES_SUPERSEDE, "renewals"):
-            return
-
         commands: list[Command] = [("EXPIRE", key, TTL_S), ("GETEX", key, "EX", TTL_S), ("PERSIST", key)]
         if value is not None:  # these would create a deleted key
             commands += [("APPEND", key, ""), ("INCRBY", key, 0)]

@@ -22,7 +22,6 @@ from kvjepsen.simulator.redis import client
 from kvjepsen.simulator.redis.client import LOST, Connection, Failure
 from kvjepsen.simulator.redis.workload import Workload
 from kvstore import limits
-from kvstore.model.features import COLLECTIONS, PUTS_OF_ANY_TYPE
 
 Pipeline = list[Command]
 
@@ -63,21 +62,12 @@ class _KeySet:
     elsewhere: a follower lags for only a few milliseconds after a write is acknowledged.
     """
 
-    def __init__(self, rng: random.Random, number: int, feature_level: int, has_lua: bool) -> None:
+    def __init__(self, rng: random.Random, number: int, has_lua: bool) -> None:
         self._rng = rng
         self._has_lua = has_lua
         name_number, self.database = divmod(number, 2)  # both databases get the same names
 
-        # Below this level, a string that replaces another type may differ from Redis.
-        self.mixes_types = feature_level >= PUTS_OF_ANY_TYPE
-        if not self.mixes_types:
-            Excuse.HELD_LEVEL_LOAD.use(case="types")
-
-        available_types = [*BY_TYPE] if feature_level >= COLLECTIONS else ["counter", "stream"]
-        type_count = rng.choice((1, 1, 2)) if self.mixes_types else 1
-        types = rng.sample([*available_types, "string", "string"], type_count)
-        may_set = self.mixes_types or types[0] in ("string", "counter")
-        self._excluded = () if may_set else ("SET",)
+        types = rng.sample([*BY_TYPE, "string", "string"], rng.choice((1, 1, 2)))
         self.source = CommandSource(rng, f"a{name_number}:", types, list(SCRIPTS if has_lua else IDIOMS))
 
         self.history: list[Exchange] = []
@@ -96,11 +86,9 @@ class _KeySet:
             self._listing_transaction: 6,
             self._invalidation: 6 if self._has_lua else 0,
             self._scan: 3,
-            self._large_reply: 1 if self.mixes_types else 0,
+            self._large_reply: 1,
         }
-        excluded: set[str] = set(self._excluded)
-        if level == "all":
-            excluded.update(_NOT_AT_LEVEL_ALL)
+        excluded = _NOT_AT_LEVEL_ALL if level == "all" else ()
 
         while True:
             (draw,) = self._rng.choices(list(weights), list(weights.values()))
@@ -233,12 +221,7 @@ class LinearizableWorkload(Workload):
                 self.leave(connection)
 
     async def _request(self, connection: Connection, level: str, timeout_s: float) -> None:
-        # A node that has just restarted may not have applied the cluster's feature level yet.
-        is_behind = self._feature_level([connection.node]) < PUTS_OF_ANY_TYPE
-        if not self._key_sets or (self._key_sets[-1].mixes_types and is_behind):
-            self._new_key_set()
-
-        keys = self._key_sets[-1]
+        keys = self._key_sets[-1] if self._key_sets else self._new_key_set()
         while True:
             request = keys.draw_request(level)
             writes = sum(map(keys.count_writes, request))
@@ -265,14 +248,8 @@ class LinearizableWorkload(Workload):
         keys.unsettled -= writes
 
     def _new_key_set(self) -> _KeySet:
-        feature_level = self._feature_level(self.nodes)
-        self._key_sets.append(_KeySet(self.rng, len(self._key_sets), feature_level, self.redis.has_lua))
+        self._key_sets.append(_KeySet(self.rng, len(self._key_sets), self.redis.has_lua))
         return self._key_sets[-1]
-
-    def _feature_level(self, names: Sequence[str]) -> int:
-        """The lowest level that the running nodes among `names` have applied."""
-        nodes = filter(None, map(self.redis.cluster.node, names))
-        return min((node.machine.feature_level for node in nodes), default=1)
 
     async def _send(self, connection: Connection, keys: _KeySet, pipeline: Pipeline, timeout_s: float) -> list[Reply]:
         """Send a pipeline, add it to the history, and return its replies."""
@@ -299,8 +276,6 @@ class LinearizableWorkload(Workload):
         """`_send` on a new connection to another node than `node`."""
         other_nodes = [name for name in self.nodes if name != node] or [node]  # a cluster may have only one
         other = await self.connect(self.rng.choice(other_nodes))
-        if keys.mixes_types and self._feature_level([other.node]) < PUTS_OF_ANY_TYPE:
-            other.close()  # the node is behind, and `_send` skips a closed connection
         replies = await self._send(other, keys, pipeline, timeout_s)
         other.close()
         return replies

@@ -30,7 +30,6 @@ from kvjepsen.simulator.environment.knobs import TIGHT_LIMITS, knobs_set
 from kvjepsen.simulator.faults.kinds import KINDS
 from kvjepsen.simulator.faults.nemesis import SimNemesis
 from kvjepsen.simulator.faults.processes import LongTurn
-from kvjepsen.simulator.faults.upgrades import Hold
 from kvjepsen.simulator.faults.wall_clocks import WRONG_CLOCKS
 from kvjepsen.simulator.invariants.log import LogInvariants
 from kvjepsen.simulator.invariants.long_turns import check_long_turns
@@ -316,7 +315,6 @@ class Run:
             lost_disks=self.cluster.wiped_at_s,
             rollbacks=self.faults.shared.rollbacks,
             clock_jumps_s=sum(abs(fault.amount) for fault in faults if fault.kind in WRONG_CLOCKS) / 1_000,
-            lowest_feature_level=min((fault.amount for fault in faults if fault.kind == Hold.name), default=LEVEL),
             tombstones_max=self.schedule.knobs.get(TOMBSTONES_MAX, math.inf),
             impaired_until_s=impaired_until_s,
         )

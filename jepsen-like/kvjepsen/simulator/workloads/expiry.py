@@ -9,8 +9,7 @@
    If a leader reports that no node knew the time (a downtime), the deadline moves by `_DOWNTIME_ERROR_S_MAX`.
 3. After a downtime with wrong clocks or a held feature level, only the time in which the cluster served writes is sure
    to count. The same holds for a long lease, except that each new leader may extend it by `LONG_LEASE_MS`. A short
-   lease, and any time to live from before feature level 8, starts again with each leader. Any lease may outlast the
-   long turn of a follower, which could hold its renewal.
+   lease starts again with each leader. Any lease may outlast the long turn of a follower, which could hold its renewal.
 
 The cluster counts as serving writes between two consecutive probe writes that the same leader acknowledged promptly.
 The sum of those intervals is the *serving time*, a clock that stops during outages: after 10 s with an outage of 3 s,
@@ -35,7 +34,6 @@ from kvjepsen.simulator.workloads.base import SimWorkload
 from kvjepsen.simulator.workloads.requests import TIMEOUT_S, try_request
 from kvstore import limits
 from kvstore.model import commands, steps
-from kvstore.model.features import DEADLINES
 from kvstore.model.primitives import Level
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.state.machine import Machine
@@ -233,7 +231,7 @@ class ExpiryWorkload(SimWorkload):
             resumed_term=created.resumed_term,
         )
         is_key = isinstance(item.name, bytes)
-        if is_key and item.has_deadline:
+        if is_key:
             item.deadline_s = self._cluster.time.now + ttl_s / _CLOCK_RATE_MIN
             item.served_early_s = self._served_s
 
@@ -339,14 +337,12 @@ async def _create(node: SimNode, kind: str, key: bytes, ttl_ms: int) -> _Created
     """Create a key or lease with a time to live. Returns None if there is no lease to monitor."""
     resumed_term = node.machine.deadlines.resumed_term
     if kind == "lease":
-        has_deadline = node.machine.feature_level >= DEADLINES and ttl_ms > LONG_LEASE_MS
+        has_deadline = ttl_ms > LONG_LEASE_MS
         granted = await node.write(commands.grant(ttl_ms), timeout_s=TIMEOUT_S)
         lease_id = granted.result.revision
         return _Created(lease_id, has_deadline, resumed_term)
 
     if kind == "own lease":
-        if node.machine.feature_level < DEADLINES:
-            return None  # the upgrade would turn the lease of this Redis key into a deadline
         has_deadline = ttl_ms > LONG_LEASE_MS
         await node.write(commands.put(key, b"v", ttl_ms=ttl_ms), timeout_s=TIMEOUT_S)
         record = (await node.get(key, level=Level.QUORUM, timeout_s=TIMEOUT_S)).record
@@ -357,7 +353,6 @@ async def _create(node: SimNode, kind: str, key: bytes, ttl_ms: int) -> _Created
         return _Created(key, has_deadline=True, resumed_term=resumed_term, receipt=written.receipt)
 
     writer = AtomicBatchWriter(node, asyncio.get_running_loop())
-    has_deadline = node.machine.feature_level >= DEADLINES
     batch: list[steps.Step]
     if kind == "list":
         push = steps.Push((key,), left=1, elements=(b"x",), only_if_present=0)
@@ -365,4 +360,4 @@ async def _create(node: SimNode, kind: str, key: bytes, ttl_ms: int) -> _Created
     else:
         batch = [steps.Put((key,), b"v", ttl_ms)]
     await writer.write((), batch, auth_revision=0, timeout_s=TIMEOUT_S)
-    return _Created(key, has_deadline, resumed_term)
+    return _Created(key, has_deadline=True, resumed_term=resumed_term)

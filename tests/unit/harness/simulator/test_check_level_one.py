@@ -11,7 +11,7 @@ from kvjepsen.simulator.checks.level_one import check_level_one, evidence_of_cli
 from kvjepsen.simulator.invariants.log import LogInvariants
 from kvjepsen.simulator.invariants.replay import CommittedLog
 from kvstore.model.commands import Op, Origin, delete, encode, encode_hints, set_setting
-from kvstore.model.features import DELETE_MARKS, FEATURE_LEVEL
+from kvstore.model.features import FEATURE_LEVEL, LEVEL
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import Receipt, Record
 from kvstore.state.effects import changes, hint_order
@@ -19,6 +19,7 @@ from tests.support.store.machines import hint_delete, hint_put
 
 KEY = b"k"
 OWN_STAMP_MS = 1_000
+RISE = b"\0" + encode([set_setting(FEATURE_LEVEL, LEVEL)], Stamp(1, 0, "n3", 0)), 2, 1
 
 
 def entry(index: int, node: str, *ops: Op) -> tuple[bytes, int, int]:
@@ -49,7 +50,7 @@ def read(history: History, shown: Record | None, began_s: float, at_s: float, re
 
 def check_log(history, entries, **faults):
     invariants = LogInvariants(history, InjectedFaults(**faults))
-    invariants.check_responses(CommittedLog(entries))
+    invariants.check_responses(CommittedLog([RISE, *entries]))
     invariants.check_hints()
     return invariants
 
@@ -64,7 +65,7 @@ def test_read_that_misses_a_pending_write_of_its_node_is_a_violation() -> None:
     read(history, None, began_s=3.0, at_s=3.0, revision=0)
 
     with pytest.raises(Violation, match=MISSED_OWN_WRITE):
-        check_log(history, [entry(2, "n1", PUT)])
+        check_log(history, [entry(3, "n1", PUT)])
 
 
 def test_pending_copy_of_a_delete_may_hide_the_write() -> None:
@@ -73,8 +74,8 @@ def test_pending_copy_of_a_delete_may_hide_the_write() -> None:
     write(history, "delete", 2.0, "n2", "n1", receipt="n2.1.1")
     read(history, None, began_s=3.0, at_s=3.0, revision=0)
     log = [
-        entry(2, "n1", PUT, hint_delete(KEY, 12, idempotency_key=b"o")),
-        entry(3, "n2", hint_delete(KEY, 11, idempotency_key=b"o")),
+        entry(3, "n1", PUT, hint_delete(KEY, 12, idempotency_key=b"o")),
+        entry(4, "n2", hint_delete(KEY, 11, idempotency_key=b"o")),
     ]
 
     check_log(history, log)
@@ -87,8 +88,8 @@ def test_delete_already_applied_elsewhere_cannot_hide_the_write() -> None:
     write(history, "delete", 2.0, "n2", "n1", receipt="n2.1.1")
     read(history, None, began_s=3.0, at_s=3.0, revision=1)
     log = [
-        entry(2, "n2", hint_delete(KEY, 9, idempotency_key=b"o")),
-        entry(3, "n1", PUT, hint_delete(KEY, 12, idempotency_key=b"o")),
+        entry(3, "n2", hint_delete(KEY, 9, idempotency_key=b"o")),
+        entry(4, "n1", PUT, hint_delete(KEY, 12, idempotency_key=b"o")),
     ]
 
     with pytest.raises(Violation, match=MISSED_OWN_WRITE):
@@ -108,10 +109,10 @@ def test_delete_counts_only_between_write_and_read_response(at_s: float, holds: 
 
     ops = (hint_delete(KEY, 5), PUT) if deleted_first else (PUT, hint_delete(KEY, 12))
     if holds:
-        check_log(history, [entry(2, "n1", *ops)])
+        check_log(history, [entry(3, "n1", *ops)])
     else:
         with pytest.raises(Violation, match=MISSED_OWN_WRITE):
-            check_log(history, [entry(2, "n1", *ops)])
+            check_log(history, [entry(3, "n1", *ops)])
 
 
 @pytest.mark.parametrize("copied", [True, False])
@@ -127,9 +128,9 @@ def test_write_applied_through_another_nodes_copy_need_not_be_visible(copied: bo
 
     idempotency_token = b"o" if copied else None
     log = [
-        entry(2, "n2", hint_put(KEY, b"mine" if copied else b"first", 9, idempotency_key=idempotency_token)),
-        entry(3, "n3", hint_put(KEY, b"other", 20)),
-        entry(4, "n1", hint_put(KEY, b"mine", 30, idempotency_key=idempotency_token)),
+        entry(3, "n2", hint_put(KEY, b"mine" if copied else b"first", 9, idempotency_key=idempotency_token)),
+        entry(4, "n3", hint_put(KEY, b"other", 20)),
+        entry(5, "n1", hint_put(KEY, b"mine", 30, idempotency_key=idempotency_token)),
     ]
 
     if copied:
@@ -147,7 +148,7 @@ def test_write_that_nothing_has_superseded_must_take_effect() -> None:
         mock.patch.object(changes, "stamp_of", return_value=(99, 0, "", 0)),
         pytest.raises(Violation, match="no write"),
     ):
-        check_log(history, [entry(2, "n1", PUT)])
+        check_log(history, [entry(3, "n1", PUT)])
 
 
 @pytest.mark.parametrize(
@@ -164,7 +165,7 @@ def test_stamps_decide_only_between_concurrent_writes(delete_s, delete_ms, appli
     history = History()
     write(history, "put", 5.0, "n1", receipt="n1.1.1").node_revision = applied_revision
     write(history, "delete", delete_s, "n2", receipt="n2.1.1")
-    log = [entry(2, "n2", hint_delete(KEY, delete_ms)), entry(3, "n1", PUT)]
+    log = [entry(3, "n2", hint_delete(KEY, delete_ms)), entry(4, "n1", PUT)]
 
     if problem is None:
         check_log(history, log)
@@ -180,24 +181,20 @@ def test_read_must_not_show_a_write_that_an_applied_delete_supersedes() -> None:
     read(history, pending, began_s=3.0, at_s=3.0, revision=1)
 
     with pytest.raises(Violation, match="returned a superseded write"):
-        check_log(history, [entry(2, "n2", hint_delete(KEY, 20)), entry(3, "n1", PUT)])
+        check_log(history, [entry(3, "n2", hint_delete(KEY, 20)), entry(4, "n1", PUT)])
 
 
 def test_stamps_must_not_decrease_across_a_deletion() -> None:
     history = History()
     write(history, "put", 1.0, "n1", receipt="n1.1.1")
-    log = [entry(2, "n2", hint_put(KEY, b"other", 20), hint_delete(KEY, 21)), entry(3, "n1", PUT)]
+    log = [entry(3, "n2", hint_put(KEY, b"other", 20), hint_delete(KEY, 21)), entry(4, "n1", PUT)]
     check_log(history, log)
 
     with (
-        mock.patch.object(changes, "stamp_of", return_value=(0, 0, "", 0)),
+        mock.patch.object(hint_order, "last_written", return_value=(0, 0, "", 0)),
         pytest.raises(Violation, match="went back"),
     ):
         check_log(history, log)
-
-
-def level_entry(index, level):
-    return b"\0" + encode([set_setting(FEATURE_LEVEL, level)], Stamp(1, 0, "n3", 0)), index, 1
 
 
 @pytest.mark.parametrize("rival_receipt", ["n3.1.1", None])
@@ -215,7 +212,6 @@ def test_late_copy_is_an_excuse_only_if_the_rival_is_earlier_in_the_log(monkeypa
         handoffs.reverse()
         monkeypatch.setattr(hint_order, "apply_copy", lambda *_: None)  # the bug: the late stamp stays
     log = [
-        level_entry(2, level=13),
         entry(3, "n1", hint_put(KEY, b"repeated", 30, idempotency_key=b"o")),
         entry(4, *handoffs[0]),
         entry(5, *handoffs[1]),
@@ -225,28 +221,6 @@ def test_late_copy_is_an_excuse_only_if_the_rival_is_earlier_in_the_log(monkeypa
         with counting_excuses(used := {}):
             check_log(history, log)
         assert used == {"late_copy": 1}
-
-
-@pytest.mark.parametrize("level_of_late_copy", [12, 13])
-def test_held_level_is_no_excuse_for_an_entry_after_the_level_has_risen(monkeypatch, level_of_late_copy):
-    history = History()
-    write(history, "put", 1.0, "n2", receipt="n2.1.2")
-    log = [
-        level_entry(2, level=12),
-        entry(3, "n3", hint_put(KEY, b"newer", 20)),
-        level_entry(4, level=level_of_late_copy),
-        entry(5, "n1", hint_put(KEY, b"repeated", 30, idempotency_key=b"o")),
-        level_entry(6, level=13),
-        entry(7, "n2", hint_put(KEY, b"repeated", 5, idempotency_key=b"o"), PUT),
-    ]
-    newer = write(history, "put", 5.0, "n3", receipt="n3.1.1")
-    newer.value = b"newer"
-    monkeypatch.setattr("kvstore.state.effects.operations.HINT_STAMPS", 99)  # the bug: level 13 corrects nothing
-
-    with nullcontext() if level_of_late_copy == 12 else pytest.raises(Violation, match="undone the later write"):
-        with counting_excuses(used := {}):
-            check_log(history, log, lowest_feature_level=12)
-        assert used == {"held_level": 1}
 
 
 # -- without the log
@@ -291,14 +265,13 @@ def test_write_that_was_sent_twice_must_not_undo_a_later_one() -> None:
         excuses_of(history, impaired_until_s={"n1": 0.5, "n3": 6.0})
 
 
-def test_repeated_write_lets_an_overwritten_value_come_back_only_below_level_13() -> None:
+def test_repeated_write_must_not_let_an_overwritten_value_come_back() -> None:
     history = History()
     settled(history, "put", 1.0, "n1", revision=3)
     settled(history, "delete", 5.0, "n2", revision=1)
     repeated = settled(history, "delete", 0.5, "n2", "n1", revision=2)
     repeated.last_attempt_ended_s = 6.0
 
-    assert excuses_of(history, lowest_feature_level=12) == {"held_level": 1}
     with pytest.raises(Violation, match="undone the later write"):
         excuses_of(history)
 
@@ -336,16 +309,12 @@ def test_receipt_proves_that_a_read_has_missed_a_write(level) -> None:
         excuses_of(history)
 
 
-@pytest.mark.parametrize("rises_first", [True, False])
-def test_delete_of_nothing_counts_from_the_operation_that_raises_the_level(rises_first):
+def test_delete_of_nothing_counts_as_a_write():
     history = History()
     put = write(history, "put", 1.0, "n1", receipt="n1.1.1")
-    rise = set_setting(FEATURE_LEVEL, DELETE_MARKS)
-    ops = [rise, delete(KEY)] if rises_first else [delete(KEY), rise]
-    shared_entry = (b"\0" + encode(ops, Stamp(20, 0, "n3", 0)), 2, 1)
+    deletion = (b"\0" + encode([delete(KEY)], Stamp(20, 0, "n3", 0)), 3, 1)
 
-    evidence = check_log(history, [shared_entry, entry(3, "n1", PUT)])
+    evidence = check_log(history, [deletion, entry(4, "n1", PUT)])
 
-    assert evidence.outcomes[put].revision == (None if rises_first else 1)
+    assert evidence.outcomes[put].revision is None
     assert len(evidence.writes[KEY]) == 1
-    assert evidence.has_ignored_delete(KEY) != rises_first
