@@ -13,7 +13,7 @@ import click
 from kvcli.connection import profile
 from kvcli.connection.client_pool import current_pool
 from kvcli.connection.credentials import Credentials, Identity
-from kvcli.connection.settings import Settings
+from kvcli.connection.settings import DEFAULT_ENDPOINT, Settings, parse_endpoint_list
 from kvcli.help.cluster_diagnosis import diagnose
 from kvcli.help.usage_errors import did_you_mean
 from kvcli.output import Mode
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 
-DEFAULT_ENDPOINT: Final = "127.0.0.1:8480"
 DEFAULT_TIMEOUT_S: Final = 5.0
 
 _META: Final = "kvcli."  # the prefix of these options' names in click's `Context.meta`
@@ -68,7 +67,7 @@ def settings() -> Settings:
     flags = {name: meta[_META + name] for name in ("user", "token_file", "password_file") if meta.get(_META + name)}
     scheme = "http" if tls is None else "https"
     return Settings(
-        _resolve("endpoints", _endpoints, default=f"{scheme}://{DEFAULT_ENDPOINT}"),
+        _resolve("endpoints", parse_endpoint_list, default=f"{scheme}://{DEFAULT_ENDPOINT}"),
         _resolve("output", _mode, default=None),
         _resolve("timeout", _timeout, default=DEFAULT_TIMEOUT_S),
         tls,
@@ -127,11 +126,6 @@ def common_flags(ctx: click.Context) -> list[str]:
         if option.name not in ("endpoints", "output") and _META + option.name in ctx.meta:
             words += [option.declarations[0], str(ctx.meta[_META + option.name])]
     return words
-
-
-def parse_endpoint_list(text: str) -> tuple[str, ...]:
-    """A comma list of endpoints. Raises ValueError."""
-    return _endpoints(text)
 
 
 def key_bytes(argument: str) -> bytes:
@@ -198,12 +192,6 @@ def _path(text: str) -> str:
     return text
 
 
-def _endpoints(text: str) -> tuple[str, ...]:
-    from kvstore.client.endpoints import parse_endpoints
-
-    return parse_endpoints(text.split(","))
-
-
 def _mode(text: str) -> Mode:
     try:
         return Mode(text)
@@ -224,7 +212,7 @@ _COMMON: Final[tuple[_GlobalOption, ...]] = (
         f"Nodes to connect to; KV_URL can name them with credentials. "
         f"[env: KV_ENDPOINTS; default: http://{DEFAULT_ENDPOINT}]",
         "endpoints",
-        _endpoints,
+        parse_endpoint_list,
     ),
     _GlobalOption(
         ("-o", "--output"),

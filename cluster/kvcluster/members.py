@@ -73,7 +73,7 @@ def remove(cluster: Cluster, connect: Connect, name: str, *, force: bool = False
     if topology.names == [name]:
         purge = cluster_command(topology.directory, "down", "--purge")
         raise advise(MembershipRefused(f"{name} is the only node"), f"to delete the whole cluster: {purge}")
-    if name not in topology.names and name not in Roster.of(cluster).external:
+    if name not in topology.names and name not in cluster.roster().external:
         raise UnknownNode(f"no node {name!r} in {topology.directory}; there are {', '.join(topology.names)}")
     roster = _require_majority(cluster, "remove", name, force=force)
 
@@ -110,7 +110,7 @@ def _refuse_link_proxies(topology: Topology) -> None:
 def _require_majority(cluster: Cluster, change: Change, name: str | None, *, force: bool) -> Roster:
     """The roster. Raises NotReady if the change of the member `name` cannot be committed."""
     require_one_cluster(cluster.topology)
-    roster = Roster.of(cluster)
+    roster = cluster.roster()
     # If all nodes of the directory were removed, the voters are unknown, so they cannot be counted.
     if roster.members and not roster.has_majority:
         problem = f"there is {roster.describe_majority()}"
@@ -170,6 +170,6 @@ def _start_until_voter(cluster: Cluster, client: Client, name: str, timeout_s: f
         cluster.check_alive([name])
         if time.monotonic() >= deadline:
             error = NotReady(f"{name} was added and runs, but has not caught up yet. It will vote once it has")
-            raise Roster.of(cluster).advise_repair(error)
+            raise cluster.roster().advise_repair(error)
         time.sleep(_POLL_S)
     startup.wait(cluster, [name], max(0.0, deadline - time.monotonic()))

@@ -38,7 +38,7 @@ def restore(
     if swap is not None and swap.source == source and confirm is not None:
         cluster.report("finishing an interrupted restore of this backup; any writes since then are kept")
     else:
-        roster = Roster.of(cluster)
+        roster = cluster.roster()
         _check_replaceable(roster)
         if confirm is not None and roster.has_majority:
             confirm()

@@ -4,22 +4,19 @@ They differ after `kv member add` and `kv member remove`. The directory keeps no
 """
 
 from collections.abc import Collection
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
-from kvcluster import faults, probe
+from kvcluster import faults
 from kvcluster.advice import advise, cluster_command
+from kvcluster.processes import State
 from kvcluster.taken_ports import advise_on_taken_port, taken_ports
 from kvcluster.topology import Topology
 from kvstore.model.member_health import LOST_DATA, REMOVED_FROM_CLUSTER
 from kvstore.model.membership import majority
 
-if TYPE_CHECKING:
-    from kvcluster.supervisor import Cluster, Condition
-
 E = TypeVar("E", bound=BaseException)
+Condition = State | Literal["stopped"]
 Change = Literal["add", "remove"]
 
 _NO_MEMBERS: Final[dict[str, Any]] = {"members": []}
@@ -34,31 +31,10 @@ class Roster:
     """
 
     topology: Topology
-    conditions: "dict[str, Condition]"
+    conditions: dict[str, Condition]
     not_ready: dict[str, str]
     views: dict[str, dict[str, Any]]
     cut_links: frozenset[faults.Pair] = frozenset()
-
-    @classmethod
-    def of(cls, cluster: "Cluster") -> "Roster":
-        """Probe the running nodes of `cluster`."""
-        topology = cluster.topology
-        conditions = {name: cluster.condition(name) for name in topology.names}
-        running = [name for name in topology.names if conditions[name] == "running"]
-
-        def readiness(name: str) -> str | None:
-            return probe.readiness_error(topology.node(name), topology.addresses(name), topology.data_dir(name))
-
-        with ThreadPoolExecutor(len(topology.nodes)) as pool:
-            reasons = pool.map(readiness, running)
-            views = {name: view for name, view in cluster.views().items() if view is not None}
-            not_ready = {name: reason for name, reason in zip(running, reasons, strict=True) if reason is not None}
-
-        links = []
-        with suppress(faults.NoProxies):
-            links = faults.faulty_links(topology)
-        cut_links = frozenset((link["from"], link["to"]) for link in links if link["state"] != "open")
-        return cls(topology, conditions, not_ready, views, cut_links)
 
     # -- who is a member
 

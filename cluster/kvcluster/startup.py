@@ -30,7 +30,7 @@ def up(cluster: Cluster, timeout_s: float, names: Sequence[str] = (), *, new_por
         data_swap.finish(topology)
     require_one_cluster(topology)
 
-    roster = Roster.of(cluster)
+    roster = cluster.roster()
     _require_members(roster, names)
     targets = list(names or roster.members)
     if dead := [name for name in targets if roster.conditions[name] in ("dead", "stopped")]:
@@ -59,7 +59,7 @@ def restart(cluster: Cluster, timeout_s: float, names: Sequence[str]) -> None:
     Those that are down start first and together, because each may need the others for a majority.
     """
     require_one_cluster(cluster.topology)
-    roster = Roster.of(cluster)
+    roster = cluster.roster()
     _require_members(roster, names)
     require_keys(cluster, names)
 
@@ -92,7 +92,7 @@ def wait(cluster: Cluster, names: Sequence[str], timeout_s: float, *, needs_majo
 
     waiting = list(names)
     while True:
-        roster = Roster.of(cluster)
+        roster = cluster.roster()
         members = [name for name in names if name in roster.members]
         cluster.check_alive(members)
 

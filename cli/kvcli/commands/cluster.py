@@ -123,7 +123,6 @@ def up(
     """
     from kvcluster import startup
     from kvcluster.lifecycle import bring_up
-    from kvcluster.roster import Roster
 
     # `features` has the flags --proxy, --redis, --etcd and --tls.
     if names and (nodes is not None or any(features.values())):
@@ -149,7 +148,7 @@ def up(
         else:
             started = bring_up(directory, nodes, wait_s, output.message, start=start, **features)
 
-    roster = Roster.of(started)
+    roster = started.roster()
     document = roster.apply_to(started.describe())
     print_cluster(document, output_mode())
     print_differences(roster, directory)
@@ -176,11 +175,10 @@ def env(directory: Path | None) -> None:
     """
     from kvcli.connection.leftovers import leftover_variables
     from kvcluster.cluster_ids import require_one_cluster
-    from kvcluster.roster import Roster
 
     local_cluster = open_cluster(find_directory(directory))
     require_one_cluster(local_cluster.topology)
-    document = Roster.of(local_cluster).apply_to(local_cluster.describe())
+    document = local_cluster.roster().apply_to(local_cluster.describe())
     variables = {"KV_CLUSTER_DIR": document["dir"], **local_cluster.environment}
     variables["KV_ENDPOINTS"] = ",".join(document["endpoints"])
     if directory is None and folders.has_only_quickstart():
@@ -215,12 +213,11 @@ def status(directory: Path | None) -> None:
     belong to different clusters.
     """
     from kvcluster.cluster_ids import require_one_cluster
-    from kvcluster.roster import Roster
 
     directory = find_directory(directory)
     local_cluster = open_cluster(directory)
     require_one_cluster(local_cluster.topology)
-    roster = Roster.of(local_cluster)
+    roster = local_cluster.roster()
     print_cluster(roster.apply_to(local_cluster.status()), output_mode())
     print_differences(roster, directory)
 
@@ -316,7 +313,6 @@ def heal(directory: Path | None) -> None:
 def down(names: tuple[str, ...], directory: Path | None, purge: bool) -> None:
     """Stop all nodes, or each NODE. The data stays, unless --purge is given."""
     from kvcluster import lifecycle
-    from kvcluster.roster import Roster
 
     if names and purge:
         raise click.UsageError("--purge deletes the whole cluster. To delete one node: kv cluster remove NODE")
@@ -326,7 +322,7 @@ def down(names: tuple[str, ...], directory: Path | None, purge: bool) -> None:
         _apply_to_nodes(local_cluster, names, local_cluster.stop)
         return
 
-    external = Roster.of(local_cluster).external
+    external = local_cluster.roster().external
     was_running = lifecycle.purge(local_cluster) if purge else local_cluster.down()
     print_nodes(local_cluster, local_cluster.topology.names, output_mode())
 
@@ -360,14 +356,13 @@ def _open_to_stop(directory: Path) -> "Cluster":
 def _open_with_proxies(directory: Path | None) -> "Cluster":
     """Open the cluster. Raises NoProxies if it has link proxies that do not run."""
     from kvcluster.faults import NoProxies
-    from kvcluster.roster import Roster
     from kvcluster.topology import PROXIES_PROCESS
 
     directory = find_directory(directory)
     local_cluster = open_cluster(directory)
     if local_cluster.topology.links and local_cluster.state(PROXIES_PROCESS) == "dead":
         if local_cluster.dead_nodes() == local_cluster.topology.names:
-            raise Roster.of(local_cluster).advise_repair(NoProxies(f"the cluster in {directory} is not running"))
+            raise local_cluster.roster().advise_repair(NoProxies(f"the cluster in {directory} is not running"))
         error = NoProxies(f"the link proxies of {directory} are not running")
         raise advise(error, "start them", cluster_command(directory, "up"))
     return local_cluster
@@ -375,13 +370,12 @@ def _open_with_proxies(directory: Path | None) -> "Cluster":
 
 def _require_alive(local_cluster: "Cluster", names: Sequence[str]) -> None:
     """Name the nodes that have no process to get a signal. Raise NotReady if none of them has one."""
-    from kvcluster.roster import Roster
     from kvcluster.supervisor import NotReady
 
     dead = [name for name in local_cluster.dead_nodes() if name in names]
     problem = f"{', '.join(dead)} {'is' if len(dead) == 1 else 'are'} not running"
     if set(dead) == set(names):
-        raise Roster.of(local_cluster).advise_start(NotReady(f"{problem}; nothing was done"), dead)
+        raise local_cluster.roster().advise_start(NotReady(f"{problem}; nothing was done"), dead)
     if dead:
         output.message(problem)
 

@@ -182,9 +182,8 @@ def _connector(cluster: "Cluster") -> "Connect":
 
 
 def _print_change(cluster: "Cluster", directory: Path, message: str, fields: dict[str, Any]) -> None:
-    from kvcluster.roster import Roster
 
-    roster = Roster.of(cluster)
+    roster = cluster.roster()
     if output_mode() is Mode.JSON:
         # `bundles` keeps the fields the same as for separate hosts.
         document = {"dir": str(cluster.topology.directory), "endpoints": roster.endpoints, "bundles": []}

@@ -9,8 +9,9 @@ from kvcli.exit_codes import Exit
 from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode, printable
+from kvcli.parsing.child_command import child_command
 from kvcli.parsing.seconds import Seconds
-from kvcli.process.child import WithCommand, child_command, release_or_warn, run_and_release
+from kvcli.process.child import WithCommand, release_or_warn, run_and_release
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Leader

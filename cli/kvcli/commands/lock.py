@@ -11,8 +11,9 @@ from kvcli import output
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client
+from kvcli.parsing.child_command import child_command
 from kvcli.parsing.seconds import Seconds
-from kvcli.process.child import WithCommand, child_command, run_and_release
+from kvcli.process.child import WithCommand, run_and_release
 from kvstore.util.tasks import Tasks
 
 if TYPE_CHECKING:

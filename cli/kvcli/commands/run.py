@@ -7,7 +7,8 @@ import click
 from kvcli import output
 from kvcli.help.pages import command
 from kvcli.options import global_options, run_with_client
-from kvcli.process.child import WithCommand, child_command
+from kvcli.parsing.child_command import child_command
+from kvcli.process.child import WithCommand
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient

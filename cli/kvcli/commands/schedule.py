@@ -11,8 +11,9 @@ from kvcli.exit_codes import Exit
 from kvcli.help.pages import group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, visible
+from kvcli.parsing.child_command import child_command
 from kvcli.parsing.given_options import given_options
-from kvcli.process.child import WithCommand, child_command
+from kvcli.process.child import WithCommand
 from kvstore import limits
 
 if TYPE_CHECKING:

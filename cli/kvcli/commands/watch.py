@@ -13,8 +13,9 @@ from kvcli.help import completing
 from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode, printable
+from kvcli.parsing.child_command import child_command
 from kvcli.parsing.prefixes import PrefixOption, key_and_prefix
-from kvcli.process.child import WithCommand, child_command, run_with_input
+from kvcli.process.child import WithCommand, run_with_input
 from kvstore import limits
 
 if TYPE_CHECKING:

@@ -1,7 +1,7 @@
 """The resolved global options of one invocation, and the client that they describe."""
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -11,6 +11,15 @@ from kvcli.output import Mode
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Tls
+
+DEFAULT_ENDPOINT: Final = "127.0.0.1:8480"
+
+
+def parse_endpoint_list(text: str) -> tuple[str, ...]:
+    """A comma list of endpoints. Raises ValueError."""
+    from kvstore.client.endpoints import parse_endpoints
+
+    return parse_endpoints(text.split(","))
 
 
 @dataclass(frozen=True, slots=True)

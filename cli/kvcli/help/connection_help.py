@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
-from kvcli.options import DEFAULT_ENDPOINT, parse_endpoint_list
+from kvcli.connection.settings import DEFAULT_ENDPOINT, parse_endpoint_list
 from kvcluster import folders
 from kvcluster.advice import Advice, advice_of, advise, cluster_command, connect_command
 from kvstore.errors import CannotConnect, DeadlineExceeded, LocalError, Unauthenticated
@@ -48,7 +48,6 @@ def local_remedies(endpoints: Sequence[str], *, has_responded: bool = False, rec
 
     `has_responded`: a node has responded at one of them. `reconnect`: one of them is that of a removed member.
     """
-    from kvcluster.roster import Roster
 
     try:
         if not has_responded and (wrong_ports := _wrong_port_advice(endpoints)):
@@ -57,7 +56,7 @@ def local_remedies(endpoints: Sequence[str], *, has_responded: bool = False, rec
         # If a node has responded although the cluster is stopped, another cluster has taken the port.
         if cluster is None or (has_responded and _is_stopped(cluster)):
             return []
-        roster = Roster.of(cluster)
+        roster = cluster.roster()
     except _UNREADABLE:
         return []
 

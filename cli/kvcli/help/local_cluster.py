@@ -56,7 +56,6 @@ def resolve_nodes(cluster: "Cluster", names: Sequence[str]) -> dict[str, str]:
 
 def resolve_node(cluster: "Cluster", name: str) -> str:
     """Like `resolve_nodes`, for one name."""
-    from kvcluster.roster import Roster
     from kvcluster.supervisor import NotReady
     from kvcluster.topology import UnknownNode
 
@@ -65,9 +64,9 @@ def resolve_node(cluster: "Cluster", name: str) -> str:
         try:
             node = cluster.wait_leader()
         except NotReady as error:
-            raise Roster.of(cluster).advise_repair(NotReady(f"{error}; nothing was done")) from None
+            raise cluster.roster().advise_repair(NotReady(f"{error}; nothing was done")) from None
 
-    if node not in cluster.topology.names and node in Roster.of(cluster).external:
+    if node not in cluster.topology.names and node in cluster.roster().external:
         subject = f"the leader, {node}," if name == LEADER else node
         raise UnknownNode(
             f"{subject} is a member, but runs outside {cluster.topology.directory}: 'kv cluster' does not start or "

@@ -9,6 +9,7 @@ from typing import Any, Final
 import click
 
 from kvcli import output
+from kvcli.parsing.child_command import child_command
 from kvcli.parsing.negative_numbers import options_and_arguments
 from kvstore.errors import LocalError
 from kvstore.util.install_hints import install_command
@@ -282,8 +283,6 @@ def unknown_option_message(name: str, ctx: click.Context, words: Sequence[str], 
     if isinstance(ctx.command, click.Group) and looks_like_option and not suggestion:
         return f"{message} The options of a command go after its name: {path} COMMAND {name} ..."
     if trailing := _trailing(ctx):
-        from kvcli.process.child import child_command
-
         if suggestion or child_command():
             return message
         return f"{message} Put the command to run after --: {path} {_arguments(ctx)[0]} -- {trailing}"

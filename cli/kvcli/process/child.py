@@ -26,6 +26,7 @@ import click
 from kvcli import output
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import Command
+from kvcli.parsing.child_command import set_aside_child_command
 from kvcli.process.terminal import Terminal, in_pipeline, is_group_running, stop_group
 from kvstore.errors import Forbidden
 from kvstore.util.tasks import Tasks
@@ -36,7 +37,6 @@ _LOST_GRACE_S: Final = 1.0
 _LEASE_MARGIN_SHARE: Final = 0.2
 _POLL_S: Final = 0.1
 _REPORT_LINGERING_S: Final = 1.0
-_META: Final = "kvcli.process.child"  # the key of the command in click's `Context.meta`
 # The exit codes that shells use.
 _NOT_RUN: Final = 126
 _NOT_FOUND: Final = 127
@@ -71,18 +71,7 @@ class WithCommand(Command):
     trailing = "CMD ARGUMENT..."
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        own_args = list(args)
-        if "--" in own_args:
-            separator = own_args.index("--")
-            ctx.meta[_META] = own_args[separator + 1 :]
-            own_args = own_args[:separator]
-        return super().parse_args(ctx, own_args)
-
-
-def child_command() -> list[str]:
-    """The arguments after `--`, if any."""
-    arguments: list[str] = click.get_current_context().meta.get(_META, [])
-    return arguments
+        return super().parse_args(ctx, set_aside_child_command(ctx, args))
 
 
 async def run_and_release(command: Sequence[str], held: Held, release: Callable[[], Awaitable[None]], what: str) -> int:

@@ -14,11 +14,11 @@ from typing import IO, TYPE_CHECKING, Any, Final, NoReturn
 import click
 
 from kvcli import output
-from kvcli.connection.settings import Settings
+from kvcli.connection.settings import Settings, parse_endpoint_list
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import Choice
 from kvcli.help.usage_errors import did_you_mean
-from kvcli.options import common_flags, parse_endpoint_list
+from kvcli.options import common_flags
 from kvcli.output import Mode
 
 if TYPE_CHECKING:

@@ -9,7 +9,6 @@ from unittest import mock
 import pytest
 
 from kvcluster import faults, startup
-from kvcluster.roster import Roster
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import FILE_NAME, HOST, Topology
 from kvstore.client import Client
@@ -215,7 +214,7 @@ def test_copy_of_a_running_cluster_neither_starts_nor_changes_it(start, tmp_path
 
     assert copy.cluster.dead_nodes() == ["n1", "n2", "n3"]
     assert (copy.directory / FILE_NAME).read_text() == (original.directory / FILE_NAME).read_text()
-    assert Roster.of(original.cluster).members == ["n1", "n2", "n3"]
+    assert original.cluster.roster().members == ["n1", "n2", "n3"]
 
 
 def test_partition_and_stopped_proxies_are_named_at_once(start):

@@ -32,7 +32,7 @@ def topology(tmp_path, monkeypatch):
     for name in [name for name in os.environ if name.startswith("KV_")]:
         monkeypatch.delenv(name)
     monkeypatch.setattr(startup, "launch", Mock())
-    monkeypatch.setattr(startup, "wait", lambda cluster, *_, **__: Roster.of(cluster))
+    monkeypatch.setattr(startup, "wait", lambda cluster, *_, **__: cluster.roster())
     monkeypatch.setattr(os, "fsync", Mock())
     return create()
 

@@ -16,9 +16,8 @@ from kvcluster.topology import BadClusterDirectory, Topology, UnknownNode
 
 def cluster_with(monkeypatch, topology, *rosters):
     """A cluster whose nodes listen, and whose roster is each of `rosters` in turn."""
-    monkeypatch.setattr(Roster, "of", Mock(side_effect=rosters))
     monkeypatch.setattr(startup, "_wait_until_listening", Mock())
-    return Mock(topology=topology, locked=lambda: nullcontext(topology))
+    return Mock(topology=topology, locked=lambda: nullcontext(topology), roster=Mock(side_effect=rosters))
 
 
 def partitioned(topology, groups, leader):
