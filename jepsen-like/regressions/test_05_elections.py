@@ -4,7 +4,7 @@ for a higher term in a reply, and duplicate votes count twice.
 PySyncObj: `SyncObj._onTick` (election, leaderFallbackTimeout) and `SyncObj.__onMessageReceived` (request_vote,
 response_vote).
 
-kvstore: `Elections` runs a pre-vote and counts each voter once. `Leadership.read` confirms leadership. A leader steps
+kvstore: `Elections` runs a pre-vote and counts each voter once. `ReadRounds` confirms leadership. A leader steps
 down after one election timeout without a majority, or for any higher term.
 """
 

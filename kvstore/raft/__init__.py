@@ -8,7 +8,7 @@ Each object owns those that are indented below it:
         Elections         when to campaign, and which votes count
         Follower          accepts the leader's entries
         Roles             notices when this node gains or loses the leadership
-          Leadership      replicates and commits; one for each term that this node leads
+          Leadership      replicates and commits; one for each term that this node leads (its parts: see `leader`)
         Context           what these parts share: settings, journal, transport, and
           Core            PySyncObj, which holds the term, the vote and the role
 

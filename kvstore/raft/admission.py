@@ -35,7 +35,7 @@ class ProposalAppender:
         context = self._context
         if context.full or context.reserve_used or not context.journal.fits_current_segment(context.burst_bytes):
             context.update_free_space_flags()
-        is_majority_full = lead.storage_full
+        is_majority_full = lead.disks.storage_full
         if context.full and not is_majority_full:
             return  # they wait for the next leader (R16)
 
@@ -43,7 +43,7 @@ class ProposalAppender:
         if not is_majority_full:
             if uncommitted_bytes < context.burst_bytes and not lead.is_own_disk_behind():
                 self._append(full=False, bytes_max=limits.STEP_BYTES_MAX)
-        elif lead.reserve_used or context.reserve_used:
+        elif lead.disks.reserve_used or context.reserve_used:
             self._append(full=True, bytes_max=0)  # refuses every proposal
         elif not uncommitted_bytes:
             self._append(full=True, bytes_max=context.burst_bytes)

@@ -60,6 +60,7 @@ class LogCompaction:
         if lead is not None and not context.full:
             live_bytes_max = info.size + CATCH_UP_LOG_SNAPSHOT_INTERVALS * context.settings.snapshot_log_bytes
             absent_bytes_max = int(info.size * ABSENCE_LOG_SNAPSHOT_SHARE) if has_spare_room else 0
-            if (needed_after := lead.oldest_index_followers_need(live_bytes_max, absent_bytes_max)) is not None:
+            needed_after = lead.catch_up.oldest_index_followers_need(live_bytes_max, absent_bytes_max)
+            if needed_after is not None:
                 keep_bytes = max(keep_bytes, journal.bytes_since(needed_after) - journal.bytes_since(covered))
         journal.compact(covered, keep_bytes)

@@ -5,6 +5,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from kvstore import limits
+from kvstore.raft import rules
 from kvstore.raft.core import Core
 from kvstore.raft.staleness import TokenClock
 from kvstore.storage.journal import Journal
@@ -117,6 +118,10 @@ class Context:
     def sync_may_be_slow(self) -> bool:
         """Whether waiting for a sync could delay a heartbeat: the last one did, or a large snapshot is written."""
         return self.syncs.last_s > self.settings.heartbeat_s or self.snapshots.writes_large_snapshot
+
+    def has_committed_in(self, term: int) -> bool:
+        """Whether an entry of the present `term` is committed. Until then, the commit index may miss some writes."""
+        return rules.has_committed_in_term(rules.term_at(self.journal.entries, self.core.commit_index), term)
 
     def is_sync_backlog(self, durable: int, last: int) -> bool:
         """Whether the entries after `durable`, up to `last`, are more than a member may hold unsynced."""

@@ -72,6 +72,6 @@ class Dispatcher:
         elif isinstance(message, wire.AppendReply):
             lead.on_append_reply(peer, message)
         elif isinstance(message, wire.SnapshotReply):
-            lead.on_snapshot_reply(peer, message)
+            lead.snapshot_sender.on_reply(peer, message)
         else:
             lead.on_read_reply(peer, message)

@@ -122,7 +122,7 @@ class Roles:
         self._context.trace("leadership_ended", term=lead.term, reason=self._reason_for_end(lead))
         self._reads_of_earlier_terms = self.reads_served()
         # Its state stays as fresh as its last confirmation shows, although no append has said so.
-        self._follower.staleness.record(self._core.commit_index, lead.confirmed_s())
+        self._follower.staleness.record(self._core.commit_index, lead.contact.confirmed_s())
         self.leadership = None
         if self.transfer is not None:
             self._pending.defer(self.transfer.report_success)

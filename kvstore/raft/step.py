@@ -203,7 +203,7 @@ class Stepper:
         if self._core.commit_index > commit_before:
             assertions.check_commit(self._context)
 
-        if lead.has_majority():
+        if lead.contact.has_majority(lead.heartbeat_at):
             lead.check_heartbeat_deadline()
         else:
             # It could commit nothing, but its heartbeats might keep the others from electing a new leader (R10).
@@ -218,8 +218,8 @@ class Stepper:
 
     def _send_leader_messages(self, lead: Leadership) -> None:
         if lead.is_heartbeat_due:
-            lead.repeat_read_round()
-        lead.send_read_round()
+            lead.reads.repeat_round()
+        lead.reads.send_round()
         lead.replicate()
 
         transfer = self._roles.transfer
@@ -294,7 +294,7 @@ class Stepper:
         if self._appender.requested:
             self._appender.append_waiting(lead)
         if lead.reads.waiting:
-            lead.send_read_round()
+            lead.reads.send_round()
         lead.replicate()
 
         if journal.dirty or journal.failed:

@@ -58,14 +58,14 @@ def best_transfer_target(context: Context, lead: Leadership) -> str | None:
     alive = [
         peer
         for peer in lead.peers
-        if lead.seconds_since_reply(peer) <= context.settings.election_s_min
+        if lead.contact.seconds_since_reply(peer) <= context.settings.election_s_min
         and lead.progress[peer].room
         and lead.progress[peer].match > 0
     ]
-    behind = lead.backlogs()
+    behind = lead.catch_up.backlogs()
 
     def rank(peer: str) -> tuple[int, int, str]:
-        keeps_up = peer not in behind and lead.is_prompt(peer)
+        keeps_up = peer not in behind and lead.contact.is_prompt(peer)
         return context.priority_of(peer) if keeps_up else -1, lead.progress[peer].match, peer
 
     return max(alive, key=rank, default=None)

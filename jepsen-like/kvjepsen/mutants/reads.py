@@ -10,7 +10,6 @@ from kvjepsen.mutants import Mutant, Patch
 from kvstore.node.base.calls import Calls, Method
 from kvstore.node.peer_api import ReadInTermRequest
 from kvstore.raft import rules
-from kvstore.raft.leader import Leadership
 from kvstore.raft.reads import ReadRounds
 
 
@@ -37,36 +36,36 @@ def outdated_read_requests() -> Patch:
 @contextmanager
 def read_in_any_term() -> Iterator[None]:
     """A follower's request confirms the leader although it names another term."""
-    original = Leadership.read_index_confirmed_by
+    original = ReadRounds.read_index_confirmed_by
 
-    def confirmed_by(self: Leadership, peer: str, identity: str, _term: int) -> int | None:
-        return original(self, peer, identity, self.term)
+    def confirmed_by(self: ReadRounds, peer: str, identity: str, _term: int) -> int | None:
+        return original(self, peer, identity, self._term)
 
-    with mock.patch.object(Leadership, "read_index_confirmed_by", confirmed_by), outdated_read_requests():
+    with mock.patch.object(ReadRounds, "read_index_confirmed_by", confirmed_by), outdated_read_requests():
         yield
 
 
 @contextmanager
 def read_of_any_directory() -> Iterator[None]:
     """The request of a replaced member confirms the leader in place of its successor."""
-    original = Leadership.read_index_confirmed_by
+    original = ReadRounds.read_index_confirmed_by
 
-    def confirmed_by(self: Leadership, peer: str, identity: str, term: int) -> int | None:
+    def confirmed_by(self: ReadRounds, peer: str, identity: str, term: int) -> int | None:
         member = self._context.journal.configuration.member(peer)
         return original(self, peer, identity if member is None else member.identity, term)
 
-    with mock.patch.object(Leadership, "read_index_confirmed_by", confirmed_by), outdated_read_requests():
+    with mock.patch.object(ReadRounds, "read_index_confirmed_by", confirmed_by), outdated_read_requests():
         yield
 
 
 def _with_majority_rule(is_majority: Any) -> Patch:
-    original = Leadership.read_index_confirmed_by
+    original = ReadRounds.read_index_confirmed_by
 
-    def confirmed_by(self: Leadership, peer: str, identity: str, term: int) -> int | None:
+    def confirmed_by(self: ReadRounds, peer: str, identity: str, term: int) -> int | None:
         with mock.patch.object(rules, "is_majority", is_majority):
             return original(self, peer, identity, term)
 
-    return mock.patch.object(Leadership, "read_index_confirmed_by", confirmed_by)
+    return mock.patch.object(ReadRounds, "read_index_confirmed_by", confirmed_by)
 
 
 def read_confirmed_by_learner() -> Patch:

@@ -95,7 +95,7 @@ def termless_replies() -> Patch:
         if lead is not None and isinstance(message, AppendReply) and message.term < lead.term:
             # Make the reply look as if it answered the leader's latest message.
             fields = [getattr(message, name) for name in message.__struct_fields__[2:]]  # all after term and seq
-            message = AppendReply(lead.term, lead._seq, *fields)
+            message = AppendReply(lead.term, lead._tracker.seq, *fields)
         receive(self, peer, message, lead)
 
     return mock.patch.object(Dispatcher, "_receive_reply", handle_message)
@@ -190,27 +190,32 @@ def cleared_log() -> Patch:
 
 def repeated_snapshots() -> Patch:
     """Send every installed snapshot again. A correct node tolerates this; it triggers the bug `late-snapshot`."""
-    original = Leadership.on_snapshot_reply
+    original = Dispatcher._receive_reply
 
-    def handle_reply(self: Leadership, peer: str, message: SnapshotReply) -> None:
-        progress = self.progress.get(peer)
+    def handle_reply(self: Dispatcher, peer: str, message: Any, lead: Leadership | None) -> None:
+        is_installed = isinstance(message, SnapshotReply) and message.done
+        if not is_installed or lead is None or not message.term == lead.term == self._context.core.term:
+            original(self, peer, message, lead)
+            return
+
+        progress = lead.progress.get(peer)
         sending = None if progress is None else progress.snapshot
-        if not message.done or sending is None or sending.info.index != message.index:
-            original(self, peer, message)
+        if sending is None or sending.info.index != message.index:
+            original(self, peer, message, lead)
             return
 
         info = sending.info
         data = sending.file.pread(info.size, 0)
-        original(self, peer, message)
+        original(self, peer, message, lead)
 
         # Replicate first, so that the follower may have moved on when the snapshot arrives again, in one chunk.
-        self.is_heartbeat_due = True
-        self.replicate()
-        self._seq += 1
-        chunk = SnapshotChunk(self.term, self._seq, info.index, info.term, offset=0, size=info.size, data=data)
+        lead.is_heartbeat_due = True
+        lead.replicate()
+        lead._tracker.seq += 1
+        chunk = SnapshotChunk(lead.term, lead._tracker.seq, info.index, info.term, offset=0, size=info.size, data=data)
         self._context.send(peer, chunk)
 
-    return mock.patch.object(Leadership, "on_snapshot_reply", handle_reply)
+    return mock.patch.object(Dispatcher, "_receive_reply", handle_reply)
 
 
 @contextmanager

@@ -92,7 +92,7 @@ class DiskRecovery:
     async def _snapshot_for_full_follower(self) -> None:
         """Bring the snapshot up to date if a follower waits for one, and it may be small enough."""
         lead = self._engine.leadership
-        if lead is None or not lead.has_full_follower_behind(self._state.machine.applied_index):
+        if lead is None or not lead.disks.has_full_follower_behind(self._state.machine.applied_index):
             return
         if self._compaction.next_snapshot_bytes_min(self._state.machine) > FOLLOWER_SNAPSHOT_BYTES_MAX:
             return

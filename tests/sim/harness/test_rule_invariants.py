@@ -23,6 +23,7 @@ from kvstore.node.base import directory
 from kvstore.node.leases import leases
 from kvstore.node.membership.members import Membership
 from kvstore.raft import assertions, membership, rules
+from kvstore.raft.contact import Contact
 from kvstore.raft.context import Context
 from kvstore.raft.core import Core
 from kvstore.raft.elections import Elections, FirstElection
@@ -269,9 +270,8 @@ def ignore_own_term(original, *args, commit_index, own_term_committed):
     return original(*args, commit_index=commit_index, own_term_committed=True)
 
 
-def count_own_stall(original, leadership):
-    with mock.patch.object(leadership, "heartbeat_at", math.inf):
-        return original(leadership)
+def count_own_stall(original, contact, _heartbeat_at):
+    return original(contact, heartbeat_at=math.inf)
 
 
 def take_as_fresh(follower, *_):
@@ -304,13 +304,13 @@ BUGS = {
     "R7: ": constant(rules, "considers_vote_request", True),
     "R8: ": constant(Elections, "run_pre_vote_if_due", None),
     "R9: ": wrapped(Follower, "append", ignore_stale_append),
-    "R10: ": constant(Leadership, "has_majority", True),
+    "R10: ": constant(Contact, "has_majority", True),
     "R11: .* leases": partial(mock.patch.object, leases, "confirm_leadership", mock.AsyncMock(return_value=0)),
     "R11: .* ChangeRequest": partial(mock.patch.object, Membership, "_confirm_leadership", mock.AsyncMock()),
     "R13: ": after(Leadership, "__init__", commit_earlier_terms),
     "R14: .* within an election timeout": after(Core, "extend", lambda core, *_: core.hasten_election(0.04)),
     "R14: .* before it has read": partial(mock.patch.object, StepTimer, "may_campaign", True),
-    "R14: .* too few heartbeats": wrapped(Leadership, "has_majority", count_own_stall),
+    "R14: .* too few heartbeats": wrapped(Contact, "has_majority", count_own_stall),
     "R15: .* staleness .* last append": after(Follower, "_on_keepalive", take_as_fresh),
     "R15: .* staleness .* replies": after(Leadership, "on_read_reply", take_as_confirmation),
     "R15: .* does not lead": wrapped(

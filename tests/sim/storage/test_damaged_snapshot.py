@@ -133,7 +133,7 @@ def test_repair_waits_for_disk_space_and_its_alarm_ends_some_time_later(cluster,
 def test_snapshot_that_is_known_to_be_damaged_is_not_sent_again(cluster, monkeypatch):
     monkeypatch.setattr(snapshot_repair.SnapshotRepair, "_try_to_replace", AsyncMock(return_value=False))
     transfer = Mock(wraps=SnapshotTransfer)
-    monkeypatch.setattr("kvstore.raft.leader.SnapshotTransfer", transfer)
+    monkeypatch.setattr("kvstore.raft.snapshot_sender.SnapshotTransfer", transfer)
     damage_snapshot(cluster, "flipped frame")
 
     cluster.start_all()

@@ -158,12 +158,12 @@ def test_two_of_four_voters_need_a_lagging_full_follower_for_deletes():
     with cluster_with_disks((ROOMY, ROOMY, ROOMY, 86)) as cluster:
         put_noise(cluster, b"junk", mib=49)
         lead = running(cluster, "n1").engine.leadership
-        assert lead._majority_can_store_deletes()
+        assert lead.disks._majority_can_store_deletes()
 
         cluster.kill("n2")
         lead.progress["n2"].room = False
         lead.progress["n2"].reserve = False
-        assert not lead._majority_can_store_deletes()
+        assert not lead.disks._majority_can_store_deletes()
         cluster.run_for(1.0)
         write(cluster, "n1", b"junk/0", None)
 

@@ -395,7 +395,7 @@ def test_log_for_an_absent_member_is_bounded(cluster, monkeypatch, bound):
     assert node.raft_log.first_index <= needed
 
     if bound == "time":
-        monkeypatch.setattr("kvstore.raft.leader.FOLLOWER_ABSENCE_S_MAX", 3.0)
+        monkeypatch.setattr("kvstore.raft.catch_up.FOLLOWER_ABSENCE_S_MAX", 3.0)
     elif bound == "size":
         fill(cluster, KEYS // 3)
     else:

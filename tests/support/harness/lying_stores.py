@@ -145,7 +145,7 @@ def repetition_is_applied_again():
 
 
 def dead_nodes_are_counted():
-    return mock.patch.object(Leadership, "count_voters_holding", lambda self, _index: 1 + len(self._voters))
+    return mock.patch.object(Leadership, "count_voters_holding", lambda self, _index: 1 + len(self.peers))
 
 
 def only_the_leader_is_counted():

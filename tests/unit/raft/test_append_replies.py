@@ -65,7 +65,7 @@ def test_an_ordinary_sync_does_not_look_like_a_slow_disk(lab):
 
     end_sync(follower)
     lab.settle()
-    assert leader.member.leadership.is_prompt(follower.name)
+    assert leader.member.leadership.contact.is_prompt(follower.name)
 
 
 def test_commit_index_for_level_all_is_synced_after_the_running_sync(lab):

@@ -93,7 +93,7 @@ def test_lag_of_a_new_member_is_measured_from_its_addition(lab: Lab) -> None:
 
     change(leader, with_learner(leader, "n4"))
     assert leader.member.leadership is not None
-    assert leader.member.leadership.seconds_since_reply("n4") == 0.0
+    assert leader.member.leadership.contact.seconds_since_reply("n4") == 0.0
     assert not leader.member.is_responsive("n4"), "it has not answered anything"
 
 

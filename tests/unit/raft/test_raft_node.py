@@ -337,7 +337,7 @@ def test_snapshot_replaced_during_lookup_sends_the_newer_one(lab: Lab, monkeypat
 
     monkeypatch.setattr(store, "latest", latest_then_replace)
     progress = Progress()
-    leadership._begin_snapshot("n2", progress)
+    leadership.snapshot_sender._begin("n2", progress)
 
     assert progress.snapshot is not None
     assert progress.snapshot.info.index == 20

@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.model.membership import Member
 from kvstore.raft.context import RaftSettings
-from kvstore.raft.leader import READ_ROUND_REPEAT_S
+from kvstore.raft.reads import READ_ROUND_REPEAT_S
 from kvstore.transport.messages import ReadRound, ReadRoundReply
 from kvstore.util.rounds import ROUNDS_IN_FLIGHT_MAX
 from tests.support.store.lab import Lab

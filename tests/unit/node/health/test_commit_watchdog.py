@@ -19,7 +19,7 @@ async def test_followers_are_queried_after_consecutive_late_checks():
 
     for late, checks in ((True, LATE_CHECKS_MIN - 1), (False, 1), (True, LATE_CHECKS_MIN)):
         writable_from.assert_not_awaited()
-        engine.leadership.has_late_replies.return_value = late
+        engine.leadership.contact.has_late_replies.return_value = late
         await asyncio.sleep(checks * CHECK_EVERY_S)
     watchdog.close()
 
