@@ -37,7 +37,8 @@ from kvjepsen.odds.in_flight import InFlightWrites, describe
 from kvjepsen.odds.kinds import BACKUP, KINDS, SETTING
 from kvjepsen.odds.plan import LEVELS, Layout, Trial, is_available, node_names
 from kvjepsen.odds.results import Observation
-from kvjepsen.odds.trials import run_trial, verify_in_flight
+from kvjepsen.odds.trials.run import run_trial
+from kvjepsen.odds.trials.verification import verify_in_flight
 from kvjepsen.run.ledger import Ledger, RecordingClient, audit_by_range
 from kvjepsen.run.observer import NotConverged, wait_converged
 from kvstore.errors import KvError, LocalError

@@ -27,7 +27,9 @@ from kvjepsen.odds.over_time import REAL_PROBES, OverTimeRecord, run_over_time
 from kvjepsen.odds.plan import FailureModel, NodeFailure, Trial
 from kvjepsen.odds.protocols import Listener, Streams, exchange
 from kvjepsen.odds.results import Observation, Results
-from kvjepsen.odds.trials import HEALTHY_S_MAX, NoResponse, run_trial, wait_healthy
+from kvjepsen.odds.trials.interface import NoResponse
+from kvjepsen.odds.trials.run import run_trial
+from kvjepsen.odds.trials.waits import HEALTHY_S_MAX, wait_healthy
 from kvjepsen.odds.write import CONNECTION_REFUSED, NO_RESPONSE, Attempt
 from kvjepsen.programs import mutant_server
 from kvjepsen.run.connection import Connection, HttpResponse

@@ -17,7 +17,9 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvjepsen.odds.plan import LEVELS, FailureModel, NodeChange, NodeFailure, Outage, draw_schedule, find_outages
-from kvjepsen.odds.trials import TrialCluster, verify_writes, wait_healthy
+from kvjepsen.odds.trials.interface import TrialCluster
+from kvjepsen.odds.trials.verification import verify_writes
+from kvjepsen.odds.trials.waits import wait_healthy
 from kvjepsen.odds.write import WriteOutcome, write_with_retries
 from kvstore import availability
 from kvstore.util.plurals import plural

@@ -22,7 +22,9 @@ from kvjepsen.odds.plan import FailureModel, NodeFailure, Trial, node_names
 from kvjepsen.odds.protocols import Listener, Streams
 from kvjepsen.odds.results import Observation, Results
 from kvjepsen.odds.scheduler import remaining_trials
-from kvjepsen.odds.trials import NoResponse, run_trial, wait_healthy
+from kvjepsen.odds.trials.interface import NoResponse
+from kvjepsen.odds.trials.run import run_trial
+from kvjepsen.odds.trials.waits import wait_healthy
 from kvjepsen.odds.write import ATTEMPT_ERRORS, Attempt, failed_attempt
 from kvjepsen.run.setup import SetupFailed, setting_up
 from kvjepsen.simulator.environment.protocols import ProtocolHosts

@@ -15,7 +15,7 @@ from kvcli.main import cli
 from kvjepsen.odds.clusters import real_cluster_factory
 from kvjepsen.odds.plan import LEVELS, Trial, exhaustive_trials
 from kvjepsen.odds.results import Results
-from kvjepsen.odds.trials import run_trials
+from kvjepsen.odds.scheduler import run_trials
 from tests.support.long_cases import long_after
 from tests.support.steady import wait_for
 

@@ -1,5 +1,6 @@
 """Each rule of an availability trial catches a store that lies, and no other rule notices that lie."""
 
+import asyncio
 import re
 from contextlib import ExitStack
 from dataclasses import replace
@@ -7,13 +8,15 @@ from functools import partial
 
 import pytest
 
-from kvjepsen.odds import simulated, trials
+from kvjepsen.odds import simulated
 from kvjepsen.odds.combinations.plan import plan_combinations
 from kvjepsen.odds.combinations.trial import run_combination
 from kvjepsen.odds.kinds import BACKUP, DELETE, KINDS, PUT, READ
 from kvjepsen.odds.plan import FailureModel, Trial
 from kvjepsen.odds.probes import Probes
 from kvjepsen.odds.simulated import SimulatedCluster, _ServingCluster, simulate
+from kvjepsen.odds.trials import subset
+from kvjepsen.odds.trials.injection import FREEZE_THEN_KILL, Failure
 from kvjepsen.odds.verdict import evaluate
 from tests.support.harness import lying_stores as lies
 
@@ -123,20 +126,23 @@ def test_simulated_clusters_run_under_the_invariants_of_the_simulator(run):
 
 
 @pytest.mark.parametrize(
-    ("lie", "is_hidden_by_freezing"),
-    [(lies.leader_reads_unconfirmed, False), (lies.reads_locally_just_after_a_close, True)],
+    ("lie", "hidden_by"),
+    [
+        (lies.leader_reads_unconfirmed, Failure("kill", "kill")),
+        (lies.reads_locally_just_after_a_close, FREEZE_THEN_KILL),
+    ],
 )
-def test_each_way_to_kill_hides_a_lie_that_the_other_reveals(lie, is_hidden_by_freezing, monkeypatch):
+def test_each_way_to_kill_hides_a_lie_that_the_other_reveals(lie, hidden_by, monkeypatch):
     assert observe(LEADER_ALONE, lie=lie).wrong
 
-    monkeypatch.setattr(trials, "_ways_to_kill", lambda *_, **__: [is_hidden_by_freezing])
+    monkeypatch.setattr("kvjepsen.odds.trials.run._ways_to_fail", lambda *_, **__: [hidden_by])
     assert observe(LEADER_ALONE, lie=lie).wrong == []
 
 
 def test_only_a_long_fault_reveals_a_lie_of_a_node_that_has_disconnected_its_peers(monkeypatch):
     assert observe(LEADER_ALONE, "isolate", lie=lies.reads_locally_without_connections).wrong
 
-    monkeypatch.setattr(trials, "_LONG_FAULT_S", 0.1)
+    monkeypatch.setattr(subset, "_LONG_FAULT_S", 0.1)
     assert observe(LEADER_ALONE, "isolate", lie=lies.reads_locally_without_connections).wrong == []
 
 
@@ -148,7 +154,7 @@ def test_a_trial_whose_first_requests_come_too_late_is_repeated_twice(delayed_fa
     async def fail_slowly(self, failed, fault):
         injected.append(fault)
         await fail(self, failed, fault)
-        await trials.asyncio.sleep(1.0 if len(injected) <= delayed_faults else 0.0)
+        await asyncio.sleep(1.0 if len(injected) <= delayed_faults else 0.0)
 
     monkeypatch.setattr(SimulatedCluster, "fail", fail_slowly)
     observation = observe(LEADER_ALONE, "pause")

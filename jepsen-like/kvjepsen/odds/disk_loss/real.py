@@ -10,7 +10,7 @@ from typing import Final
 from kvcluster.supervisor import Cluster, NotReady
 from kvjepsen.odds.clusters import RealCluster, real_cluster_factory
 from kvjepsen.odds.disk_loss.trial import DiskLoss, Result, Write, observe, write_with_known_holders
-from kvjepsen.odds.trials import POLL_S
+from kvjepsen.odds.trials.waits import POLL_S
 from kvjepsen.run.observer import in_thread
 from kvjepsen.run.setup import setting_up
 from kvstore.encryption.key_file import add_key

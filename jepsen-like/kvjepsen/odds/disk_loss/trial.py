@@ -13,7 +13,8 @@ from typing import Final, NamedTuple, TypeVar
 from kvcluster.supervisor import NotReady
 from kvjepsen.odds.over_time import RestartableCluster
 from kvjepsen.odds.plan import node_names
-from kvjepsen.odds.trials import HEALTHY_S_MAX, POLL_S, REGISTRATION_S, NoResponse, TrialCluster, wait_healthy
+from kvjepsen.odds.trials.interface import NoResponse, TrialCluster
+from kvjepsen.odds.trials.waits import HEALTHY_S_MAX, POLL_S, REGISTRATION_S, wait_healthy
 
 _UNCOMMITTED_WRITES: Final = 12
 _UNCOMMITTED_TIMEOUT_S: Final = 0.01

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from kvjepsen.odds.trials import Health, assess_health
+from kvjepsen.odds.health import Health, assess_health
 from kvstore.model.results import ClusterView, MemberView
 
 

@@ -29,7 +29,7 @@ from kvjepsen.odds.plan import (
     random_trial,
 )
 from kvjepsen.odds.results import TRIALS_FILE, BadFolder, Observation, Results, lock_folder
-from kvjepsen.odds.trials import remaining_trials, run_trials
+from kvjepsen.odds.scheduler import remaining_trials, run_trials
 from kvjepsen.odds.write import CONNECTION_REFUSED, Attempt, write_with_retries
 from kvjepsen.run.setup import SetupFailed
 from kvstore.availability import documented_survival, level_availability
