@@ -70,12 +70,13 @@ class KeyspaceCalls(Calls):
         level: LevelName | None = None,
         timeout_s: Duration | None = None,
         skip_protected: bool = False,
+        revision: int | None = None,
     ) -> AsyncIterator[Sequence[KeyInfo]]:
         """The keys of all types in a range, in order: type, size and time to live, without their contents.
-        `skip_protected` leaves out those that FLUSHDB spares, and needs a node of version 0.12 or later.
+        `skip_protected` leaves out those that FLUSHDB spares. `revision` lists the strings of a past revision.
         """
         level = self._level_or_default(level)
-        options = [("level", level), ("skip_protected", "true" if skip_protected else None)]
+        options = [("level", level), ("skip_protected", "true" if skip_protected else None), ("revision", revision)]
         async for page in self._read_pages("/v1/keys", [*_range(prefix, key, start, end), *options], timeout_s):
             yield _parse_list(page, "keys", info_from_json)
 

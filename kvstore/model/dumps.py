@@ -37,7 +37,8 @@ class KeyInfo(NamedTuple):
     """The metadata of a key.
 
     `length` counts its elements or events, or a string's bytes. `memory_bytes` is its share of `data_bytes_max`,
-    `ttl_ms` its remaining time to live, and `lease` the id of its lease, or 0.
+    `ttl_ms` its remaining time to live, and `lease` the id of its lease, or 0. `own_lease`: that lease came from a put
+    with a time to live, and is not shared or renewed.
     """
 
     key: bytes
@@ -46,6 +47,7 @@ class KeyInfo(NamedTuple):
     memory_bytes: int
     ttl_ms: int | None = None
     lease: int = 0
+    own_lease: bool = False
 
 
 class KeyPart(NamedTuple):
@@ -227,6 +229,7 @@ def part_from_json(item: dict[str, Any]) -> KeyPart:
 
 def info_from_json(item: dict[str, Any]) -> KeyInfo:
     """The inverse of `info_json`. Raises KeyError or ValueError."""
+    item = {"own_lease": False} | item  # a node of 0.20 does not send it
     return KeyInfo(_parse_key(item), *(item[name] for name in KeyInfo._fields[1:]))
 
 

@@ -44,19 +44,23 @@ class PastOverrides(dict[bytes, Record | None]):
     """Maps each key that has changed since a past revision to its record at that revision, or to None if absent.
 
     There may be half a million such keys, too many to scan in a range read. So two sorted lists are kept as well:
-    `created` has the keys that exist only now, and `removed` the keys that existed only then.
+    `created` has the keys that exist only now, and `removed` the keys that existed only then. `expiries` has the log
+    time at which an old record would have expired, if it had a deadline.
     """
 
-    __slots__ = ("created", "removed")
+    __slots__ = ("created", "expiries", "removed")
 
     def __init__(self) -> None:
         self.created: SortedList[bytes] = SortedList()
         self.removed: SortedList[bytes] = SortedList()
+        self.expiries: dict[bytes, int] = {}
 
-    def note(self, key: bytes, before: PackedRecord | None, after: PackedRecord | None) -> None:
+    def note(self, key: bytes, before: PackedRecord | None, after: PackedRecord | None, expires_ms: int) -> None:
         """Account for a change of `key` from `before` to `after`. Changes must be passed in revision order."""
         if key not in self:
             self[key] = None if before is None else record_of(before)
+            if expires_ms:
+                self.expiries[key] = expires_ms
 
         exists_now = after is not None
         if exists_now == (before is not None):
@@ -156,8 +160,9 @@ class _Overlay:
     def extend(self, contents: Contents, limit: int) -> None:
         """Add the next `limit` changes, in whole revisions."""
         changes = contents.history.after(self.upto, limit)
-        for _, key, after, before, _ in changes:
-            self.overrides.note(key, before, after)
+        expiries = contents.history.expiries_after(self.upto, len(changes))
+        for (_, key, after, before, _), expires_ms in zip(changes, expiries, strict=True):
+            self.overrides.note(key, before, after, expires_ms)
         if changes:
             self.upto, *_ = changes[-1]
         else:

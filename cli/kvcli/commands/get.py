@@ -73,7 +73,7 @@ def get(
     values, without separators). Long lists are read in pages, all at one revision. They hold only strings, unless
     --all-types is given; with -o json that prints the lines of 'kv export'.
 
-    With -o json, a string that expires also has expires_at_ms, except at a past revision.
+    With -o json, a string that expires also has expires_at_ms.
     """
     past = revision is not None or at is not None
     asks_for_freshness = level == "all" or max_staleness_ms is not None or min_revision is not None
@@ -104,7 +104,7 @@ def get(
     mode = settings().output
 
     async def show_range(client: "AsyncClient") -> int:
-        typed = _typed_output(client, level, mode)
+        typed = _typed_output(client, level, mode, revision)
         if all_types:
             if count_only:
                 await typed.count(name)
@@ -116,7 +116,7 @@ def get(
             _count(await client.range(prefix=name, level=level, revision=revision, count_only=True), mode)
         else:
             pages = client.pages(prefix=name, limit=limit, revision=revision, level=level)
-            await show_pages(pages, keys_only, mode, None if past else typed)  # the history has no deadlines
+            await show_pages(pages, keys_only, mode, typed)
         if not past:
             await typed.mention_other_types(name)
         return Exit.OK
@@ -129,18 +129,18 @@ def get(
             return await _show_other_type(client, name, level, mode, default, past=past)
 
         deadlines = {}
-        if mode is Mode.JSON and not past:
-            deadlines = await _typed_output(client, level, mode).deadlines([(name, record)])
+        if mode is Mode.JSON:
+            deadlines = await _typed_output(client, level, mode, revision).deadlines([(name, record)])
         show_record(name, record, mode, deadlines)
         return Exit.OK
 
     return run_with_client(show_range if prefix else show_key)
 
 
-def _typed_output(client: "AsyncClient", level: "LevelName", mode: Mode) -> "TypedOutput":
+def _typed_output(client: "AsyncClient", level: "LevelName", mode: Mode, revision: int | None = None) -> "TypedOutput":
     from kvcli.transfer.typed_output import TypedOutput
 
-    return TypedOutput(client, "quorum" if level == "all" else level, mode)
+    return TypedOutput(client, "quorum" if level == "all" else level, mode, revision=revision)
 
 
 async def _show_other_type(
@@ -221,10 +221,8 @@ def _count(page: "RangePage", mode: Mode) -> None:
         output.write_line(str(page.count))
 
 
-async def show_pages(
-    pages: "AsyncIterator[RangePage]", keys_only: bool, mode: Mode, typed: "TypedOutput | None"
-) -> None:
-    """Print the keys and values of all pages; in JSON also their deadlines, if `typed` is there to read them."""
+async def show_pages(pages: "AsyncIterator[RangePage]", keys_only: bool, mode: Mode, typed: "TypedOutput") -> None:
+    """Print the keys and values of all pages; in JSON also their deadlines."""
     if mode is Mode.JSON:
         await _list_json(pages, keys_only, typed)
         return
@@ -244,13 +242,13 @@ async def show_pages(
         output.write_rows(_COLUMNS[:-1] if keys_only else _COLUMNS, rows, mode)
 
 
-async def _list_json(pages: "AsyncIterator[RangePage]", keys_only: bool, typed: "TypedOutput | None") -> None:
+async def _list_json(pages: "AsyncIterator[RangePage]", keys_only: bool, typed: "TypedOutput") -> None:
     """Stream the JSON document, so that a long list is never held in memory."""
     cursor: str | None = None
     is_first_page = True
     separator = ""
     async for page in pages:
-        deadlines = {} if typed is None or keys_only else await typed.deadlines(page.records)
+        deadlines = {} if keys_only else await typed.deadlines(page.records)
         if is_first_page:
             is_first_page = False
             output.write_bytes(b'{"revision": %d, "count": %d, "records": [' % (page.revision, page.count))

@@ -73,7 +73,7 @@ SHAPES: Final[dict[str, str]] = {
     "import --dry-run": "{added: [], changed: [], deleted: [], unchanged}",
     "du": (
         "{keys, memory_bytes, databases: [{database, keys, memory_bytes}], prefixes: [{prefix, database, keys, "
-        "memory_bytes}], largest: [{key, type, length, memory_bytes, ttl_ms, lease}]}"
+        "memory_bytes}], largest: [{key, type, length, memory_bytes, ttl_ms, lease, own_lease}]}"
     ),
     "snapshot save": _BACKUP,
     "snapshot verify": _BACKUP,

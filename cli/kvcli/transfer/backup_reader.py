@@ -45,8 +45,10 @@ class BackupReader:
         start: bytes | None = None,
         end: bytes | None = None,
         level: str = "",
+        revision: int | None = None,
     ) -> AsyncIterator[KeyInfo]:
         """The keys of all types."""
+        assert revision is None, "a backup is read only at its last revision"
         bounds = _range(prefix, key) if start is None else (Position(start), end)
         for position in inventory.positions(self._machine, *bounds):
             yield inventory.key_info_at(self._machine, position, None)

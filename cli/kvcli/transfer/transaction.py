@@ -10,7 +10,6 @@ from kvcli.transfer.read_ahead import Source
 from kvstore import limits
 from kvstore.client import AsyncClient, txn
 from kvstore.errors import LocalError
-from kvstore.model.dumps import database_of
 
 EMPTY_SOURCE: Final = "the source has no keys, so all would be deleted"
 _TOO_LARGE: Final = (
@@ -98,15 +97,12 @@ async def deleting_extra_keys(client: AsyncClient, transaction: Transaction, pre
 
 
 async def _without_granted_lease(client: AsyncClient, prefix: bytes, leased: Set[bytes]) -> list[bytes]:
-    """Those of the keys `leased` whose lease was made by a put with a time to live.
-
-    Only the list of what FLUSHDB deletes tells such a lease from a granted one, and only in database 0, outside
-    protected prefixes. Elsewhere all count as granted.
-    """
-    if not leased or database_of(prefix) != 0:
+    """Those of the keys `leased` whose lease is only their time to live."""
+    if not leased:
         return []
-    flushed = client.list_keys(prefix, level="quorum", skip_protected=True)
-    return [info.key async for info in flushed if info.key in leased]
+    return [
+        info.key async for info in client.list_keys(prefix, level="quorum") if info.key in leased and info.own_lease
+    ]
 
 
 def _checked(transaction: Transaction) -> Transaction:

@@ -9,7 +9,7 @@ from kvcli.display.typed_keys import ELEMENT_COLUMNS, INFO_COLUMNS, element_row,
 from kvcli.output import Mode, printable
 from kvcli.transfer.exporter import RecordEncoder, is_lock
 from kvcli.transfer.records import now_ms
-from kvstore.errors import RouteNotFound
+from kvstore.errors import BadRequest, RouteNotFound
 from kvstore.model.dumps import KeyInfo, KeyPart, info_json
 from kvstore.model.primitives import successor
 
@@ -22,7 +22,11 @@ _CELL_CHARS: Final = 60
 
 
 class TypedOutput:
-    """Prints keys of a cluster or a backup. `clock_ms`: the moment from which their times to live count."""
+    """Prints keys of a cluster or a backup.
+
+    `clock_ms`: the moment from which their times to live count. `revision`: the one at which strings were read, if it
+    is a past one.
+    """
 
     def __init__(
         self,
@@ -30,11 +34,13 @@ class TypedOutput:
         level: "LevelName",
         mode: Mode,
         clock_ms: Callable[[], int] = now_ms,
+        revision: int | None = None,
     ) -> None:
         self._source = source
         self._level = level
         self._mode = mode
         self._clock_ms = clock_ms
+        self._revision = revision
         self._encoder = RecordEncoder(clock_ms)
 
     async def other_type(self, key: bytes) -> KeyInfo | None:
@@ -59,8 +65,13 @@ class TypedOutput:
             return {}
 
         (first, _), (last, _) = records[0], records[-1]
-        listing = self._source.list_keys(start=first, end=successor(last), level=self._level)
-        infos = {info.key: info async for info in listing if info.type == "string"}
+        listing = self._source.list_keys(start=first, end=successor(last), level=self._level, revision=self._revision)
+        try:
+            infos = {info.key: info async for info in listing if info.type == "string"}
+        except BadRequest:
+            if self._revision is None:
+                raise
+            return {}  # a node of 0.20 keeps no past deadlines, and does not know the parameter
         now = self._clock_ms()
 
         deadlines = {}

@@ -96,7 +96,7 @@ class SnapshotVerifier(SnapshotLoader):
     def _keep_tombstone(self, key: bytes, tombstone: RawTombstone) -> None:
         self._contents.tombstones.put(key, tombstone)
 
-    def _keep_change(self, revision: int, key: bytes, prior: int, before: PackedRecord | None) -> None:
+    def _keep_change(self, revision: int, key: bytes, prior: int, before: PackedRecord | None, expires_ms: int) -> None:
         self._history.count += 1
 
 

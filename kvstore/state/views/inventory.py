@@ -10,8 +10,9 @@ from kvstore.model import steps
 from kvstore.model.dumps import KeyInfo, KeyType, database_of
 from kvstore.model.primitives import database_prefix
 from kvstore.state.base.records import KEY_OVERHEAD_BYTES
-from kvstore.state.lifetimes.expiry_deadlines import DEADLINE_BYTES
+from kvstore.state.lifetimes.expiry_deadlines import DEADLINE_BYTES, NEVER
 from kvstore.state.machine import Machine
+from kvstore.state.past import PastOverrides
 
 # A string can share its name with a stream. The stream comes first, because restoring it replaces a string.
 STREAM: Final = 0
@@ -89,7 +90,34 @@ def key_info_at(machine: Machine, position: Position, now_ms: int | None) -> Key
         size += machine.leases.memory_bytes_of(lease) // max(machine.leases.count(lease), 1)
     elif (ttl_ms := machine.remaining_ms(name, now_ms, stream=table == STREAM)) is not None:
         size += DEADLINE_BYTES
-    return KeyInfo(name, kind, length, size, None if ttl_ms is None else max(ttl_ms, 1), lease)
+    own_lease = bool(lease) and _is_only_a_ttl(machine, lease)
+    return KeyInfo(name, kind, length, size, None if ttl_ms is None else max(ttl_ms, 1), lease, own_lease)
+
+
+def _is_only_a_ttl(machine: Machine, lease: int) -> bool:
+    """Whether nobody is known to use `lease`: it came from a put with a time to live, and is not shared or renewed."""
+    is_unrenewed = machine.deadlines.lease_remaining_ms_max(lease) != NEVER
+    return is_unrenewed and machine.leases.ends_with_next_detach(lease)
+
+
+def past_string_info(machine: Machine, past: PastOverrides, name: bytes, now_ms: int) -> KeyInfo:
+    """The metadata of a string that existed at the revision of `past`.
+
+    `ttl_ms` is what remains of the deadline that it had then. A lease has no history, so its keys get none.
+    """
+    record = past.get(name) or machine.get(name)
+    assert record is not None
+
+    ttl_ms = None
+    if name not in past:
+        ttl_ms = machine.remaining_ms(name, now_ms)
+    elif name in past.expiries:
+        since_last_entry_ms = max(now_ms - machine.deadlines.clock_ms, 0)
+        ttl_ms = past.expiries[name] - machine.last_stamp.ms - since_last_entry_ms
+
+    length = len(record.value)
+    size = KEY_OVERHEAD_BYTES + len(name) + length
+    return KeyInfo(name, "string", length, size, None if ttl_ms is None else max(ttl_ms, 1), record.lease)
 
 
 def page(

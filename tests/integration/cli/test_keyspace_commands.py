@@ -850,3 +850,31 @@ def test_redis_urls_are_parsed() -> None:
         with pytest.raises(ValueError, match=r"URL|redis://HOST") as raised:
             parse_url(url, None)
         assert "sec" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        commands.delete(b"session"),
+        commands.delete_range(b"s", b"t"),
+        commands.put(b"session", b"eve"),
+        commands.put(b"unrelated", b""),
+    ],
+    ids=["delete", "range", "overwrite", "unchanged"],
+)
+@pytest.mark.parametrize("read", ["session", "s --prefix"])
+async def test_key_restored_from_the_history_keeps_its_deadline(kv, store, mistake, read) -> None:
+    revision = store.machine.revision
+    apply(store, mistake)
+
+    Path("file").write_text((await kv(f"get {read} --revision {revision} -o json")).out)
+    await kv("import file --prefix restored/")
+
+    assert typed_values(store, b"restored/") == {(b"session", "string"): (b"ada", 10)}
+
+
+async def test_key_restored_from_the_history_does_not_take_a_later_deadline(kv, store) -> None:
+    revision = store.machine.revision
+    fill(store, KeyPart(b"plain", "string", [b"2"], ttl_ms=HOUR_MS))
+
+    assert "expires_at_ms" not in (await kv(f"get plain --revision {revision} -o json")).out

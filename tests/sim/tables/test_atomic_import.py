@@ -181,9 +181,10 @@ def test_members_of_a_record_that_is_left_out_do_not_matter(store, options, name
     assert (store.run(f"kv import - {options} <<< {text}").exit_code, store.values()) == (Exit.OK, {name: b"1"})
 
 
-def test_lock_in_another_database_is_spared(store):
+def test_only_a_lock_is_spared_in_another_database(store):
     store.run(call.put("__db1__:app/lock", "1", lease=store.run(call.grant(600))))
     store.run(call.put("__db1__:app/OLD", "1"))
+    store.run(call.put("__db1__:app/code", "1", ttl=600))
 
     store.run("kv import - --database 1 --prefix app/ --delete-extra <<< NEW=1")
 
