@@ -52,14 +52,14 @@ def hints_without_clock() -> Patch:
 
 def downtime_for_all_keys() -> Patch:
     """The cluster's downtime also shortens the time to live of keys that were written after that downtime."""
-    original = Deadlines._due_ms
+    original = Deadlines.due_ms
 
     def credited(self: Deadlines, deadline: int) -> int:
         downtime_ms = max((ended.downtime_ms for ended in self._ended.values()), default=0)
         deadline_ms = deadline % (1 << 42)  # the low bits hold the time
         return min(original(self, deadline), deadline_ms - downtime_ms)
 
-    return mock.patch.object(Deadlines, "_due_ms", credited)
+    return mock.patch.object(Deadlines, "due_ms", credited)
 
 
 def downtime_uncounted() -> Patch:

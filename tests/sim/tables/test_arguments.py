@@ -288,6 +288,7 @@ CONTENTS = [
     (call.count_keys(start="k/2", end="k/3"), "strings=1"),
     (call.delete_range(start="k/2", end="k/3", dry_run=True), "deleted=1"),
     *((read("k/1", revision=1), "value=b'1'") for read in (call.get, call.range, call.pages, call.scan)),
+    (call.list_keys("k/", revision=0), "[]"),
     (call.watch("k/1", start=2, previous=True), "value=b'1'"),
     ("kv get k/1 --revision 1", "output='1'"),
     ("kv get k/1 --prefix --revision 1 -o raw", "output='1'"),
