@@ -31,6 +31,25 @@ class Keyed(msgspec.Struct, forbid_unknown_fields=True):
     key_base64: Base64Text = UNSET
 
 
+class Bounded(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """The members that select a range of keys. Each subclass says which of them may be combined."""
+
+    prefix: PlainText = UNSET
+    prefix_base64: Base64Text = UNSET
+    start: PlainText = UNSET
+    start_base64: Base64Text = UNSET
+    end: PlainText = UNSET
+    end_base64: Base64Text = UNSET
+
+    def given_bounds(self) -> tuple[bytes | None, bytes | None, bytes | None]:
+        """The prefix, the start and the end; None for those that are left out. Raises BadRequest."""
+        return (
+            optional_bytes("prefix", self.prefix, self.prefix_base64),
+            optional_bytes("start", self.start, self.start_base64),
+            optional_bytes("end", self.end, self.end_base64),
+        )
+
+
 def plain_bytes(name: str, plain: Any, encoded: Any) -> bytes:
     """The bytes in one of two members: text (or bytes, in msgpack), or base64. Raises BadRequest."""
     if encoded is UNSET and isinstance(plain, (str, bytes)):

@@ -7,16 +7,7 @@ from msgspec import UNSET, Meta
 
 from kvstore import limits
 from kvstore.errors import BadRequest
-from kvstore.schema.members import (
-    Base64Text,
-    Keyed,
-    Name,
-    PlainText,
-    TextId,
-    optional_bytes,
-    plain_bytes,
-    refuse_empty_bounds,
-)
+from kvstore.schema.members import Base64Text, Bounded, Keyed, Name, PlainText, TextId, plain_bytes, refuse_empty_bounds
 
 
 class CompareBody(Keyed, forbid_unknown_fields=True):
@@ -64,20 +55,10 @@ class DeleteStep(Keyed, forbid_unknown_fields=True, tag_field="op", tag="delete"
     """Delete one key; one that is absent is no error."""
 
 
-class _Bounds(msgspec.Struct, forbid_unknown_fields=True):
-    prefix: PlainText = UNSET
-    prefix_base64: Base64Text = UNSET
-    start: PlainText = UNSET
-    start_base64: Base64Text = UNSET
-    end: PlainText = UNSET
-    end_base64: Base64Text = UNSET
-
+class _Range(Bounded, forbid_unknown_fields=True):
     def bounds(self) -> tuple[bytes | None, bytes | None, bytes | None]:
-        """The prefix, the start and the end; None for those that are left out. Raises BadRequest."""
-        prefix = optional_bytes("prefix", self.prefix, self.prefix_base64)
-        start = optional_bytes("start", self.start, self.start_base64)
-        end = optional_bytes("end", self.end, self.end_base64)
-
+        """Like `given_bounds`, but either a prefix or a bound is required."""
+        prefix, start, end = self.given_bounds()
         has_bound = start is not None or end is not None
         if prefix is not None and has_bound:
             raise BadRequest("give prefix, or start and end, not both")
@@ -86,7 +67,7 @@ class _Bounds(msgspec.Struct, forbid_unknown_fields=True):
         return prefix, start, end
 
 
-class DeleteRangeStep(_Bounds, forbid_unknown_fields=True, tag_field="op", tag="delete_range"):
+class DeleteRangeStep(_Range, forbid_unknown_fields=True, tag_field="op", tag="delete_range"):
     """Delete all keys of a range. Neither the prefix nor a bound may be empty; all keys start at the byte 0."""
 
     def bounds(self) -> tuple[bytes | None, bytes | None, bytes | None]:
@@ -95,7 +76,7 @@ class DeleteRangeStep(_Bounds, forbid_unknown_fields=True, tag_field="op", tag="
         return bounds
 
 
-class RangeStep(_Bounds, forbid_unknown_fields=True, tag_field="op", tag="range"):
+class RangeStep(_Range, kw_only=True, forbid_unknown_fields=True, tag_field="op", tag="range"):
     """Read a range, as it was before the transaction. `limit` 0: all of it."""
 
     limit: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
