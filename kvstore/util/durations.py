@@ -5,6 +5,8 @@ import re
 from typing import Final
 
 _UNITS: Final = (
+    (1e-9, "ns"),
+    (1e-6, "us µs"),
     (0.001, "ms"),
     (1, "s sec secs second seconds"),
     (60, "m min mins minute minutes"),

@@ -5,7 +5,6 @@ Writes (registrations, checks, keys, sessions) are not supported: register with 
 parameter that would change the result is rejected with an error.
 """
 
-import re
 import uuid
 from collections.abc import Iterable
 from typing import Any, Final
@@ -18,10 +17,9 @@ from kvfleet.agent.api import guard_middleware, wait_for_registry
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.registry import RegisteredInstance, Service
 from kvstore.errors import BadRequest, Unavailable
+from kvstore.util.durations import parse_with_units
 
 _CONSUL_VERSION: Final = "1.15.0"  # the Consul version whose responses are imitated
-_SECONDS_PER_UNIT: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3_600.0}
-_DURATION_PART: Final = re.compile(rf"([0-9]{{1,12}}(?:\.[0-9]{{1,9}})?)({'|'.join(_SECONDS_PER_UNIT)})")
 _BOOLEAN_BY_TEXT: Final = dict.fromkeys(("", "1", "t", "true"), True) | dict.fromkeys(("0", "f", "false"), False)
 _UNSUPPORTED_PARAMETERS: Final = ("filter", "peer", "sameness-group", "ns", "partition")
 _DEFAULT_WAIT_S: Final = 300.0
@@ -179,7 +177,7 @@ class ConsulApi:
 
     def _host_labels(self, name: str) -> dict[str, str]:
         host = self._registry.hosts.get(name)
-        return {} if host is None or host.roles is None else host.roles.labels
+        return {} if host is None else host.roles.labels
 
     def _instance_node_json(self, registered: RegisteredInstance) -> dict[str, Any]:
         host = self._registry.hosts.get(registered.host_name)
@@ -266,12 +264,10 @@ def parse_duration_s(text: str) -> float:
     """Parse a duration into seconds. `text` is in Go's format, such as 5m0s or 1.5s, or is a plain number of seconds.
     Raises BadRequest.
     """
-    if text.isascii() and text.isdecimal():
-        text += "s"
-    unparsed = _DURATION_PART.sub("", text)
-    if unparsed:
+    seconds = parse_with_units(f"{text}s" if text.isdecimal() else text)
+    if seconds is None:
         raise BadRequest(f"{text[:32]!r} is not a duration, such as 30s, 5m0s or 120000ms")
-    return sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in _DURATION_PART.findall(text))
+    return seconds
 
 
 def _node_id(name: str) -> str:

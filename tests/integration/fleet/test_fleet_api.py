@@ -194,7 +194,9 @@ async def test_missing_agent_gives_a_clear_error() -> None:
             pass
 
 
-@pytest.mark.parametrize(("text", "seconds"), [("5m0s", 300), ("1h2m1.5s", 3721.5), ("120000ms", 120), ("30", 30)])
+@pytest.mark.parametrize(
+    ("text", "seconds"), [("5m0s", 300), ("1h2m1.5s", 3721.5), ("120000ms", 120), ("30", 30), ("1µs", 1e-6)]
+)
 def test_consul_api_accepts_go_durations(text: str, seconds: float) -> None:
     assert parse_duration_s(text) == seconds
 

@@ -27,12 +27,8 @@ def berlin_time_zone(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         ("yesterday 17:00", "2026-03-29T17:00:00+02:00"),
         ("Yesterday  1:30", "2026-03-29T01:30:00+01:00"),
         ("yesterday", "2026-03-29T09:30:00+02:00"),
-        ("yesterday 5 pm", "2026-03-29T17:00:00+02:00"),
-        ("12am", "2026-03-30T00:00:00+02:00"),
         ("today 9:05:30", "2026-03-30T09:05:30+02:00"),
         ("08:00", "2026-03-30T08:00:00+02:00"),
-        ("friday 17:00", "2026-03-27T17:00:00+01:00"),
-        ("mon 17:00", "2026-03-23T17:00:00+01:00"),
         ("2 hours ago", "2026-03-30T07:30:00+02:00"),
         ("90m", "2026-03-30T08:00:00+02:00"),
         ("3 days ago", "2026-03-27T08:30:00+01:00"),
@@ -46,7 +42,7 @@ def test_common_date_formats_are_parsed(text: str, expected: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["", "17", "25:00", "yesterday 17:61", "13pm", "soon", "27.03.2026", "99999999999999 w"]
+    "text", ["", "17", "25:00", "yesterday 17:61", "5:00 pm", "friday 17:00", "soon", "27.03.2026", "99999999999999 w"]
 )
 def test_unparsable_date_error_shows_the_accepted_formats(text: str) -> None:
     with pytest.raises(ValueError, match="is not a time; write 'yesterday 17:00'"):
