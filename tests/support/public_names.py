@@ -2,8 +2,7 @@
 
 Each kind of name is a table that maps a name to words describing its use (see
 `tests/unit/project/test_public_names.py`). The released tables are in `tests/golden/public/`. `python -m
-tests.support.public_names` adds the names that the manual documents, and keeps the existing ones. Run it only when a
-version is released.
+tests.support.public_names` replaces them by what the manual shows. Run it only when a version is released.
 """
 
 import ast
@@ -37,6 +36,7 @@ from kvstore.redis.commands import COMMANDS
 from kvstore.telemetry.metric_table import ROWS
 from kvstore.telemetry.metrics import Metrics
 from tests.support import pages
+from tests.support.commands import ROOT
 from tests.support.servers.memory_store import MemoryStore
 
 GOLDEN = Path(__file__).resolve().parents[1] / "golden" / "public"
@@ -55,7 +55,6 @@ MODULES: dict[str, tuple[str, ...] | None] = {
     "kvstore.client.txn": None,
     "kvstore.errors": None,
     "kvstore.limits": None,
-    "kvstore.balancing": None,
     "kvstore.availability": None,
     "kvstore.testing": None,
     "kvstore.client.tables": None,
@@ -139,9 +138,8 @@ def _module(name: str) -> ModuleType | None:
 def _names(module: ModuleType, *, everything: bool) -> Iterator[str]:
     """The names that `module` defines or declares as exports."""
     if everything:
-        # `dir` misses the aliases that a module's `__getattr__` serves.
-        recorded = {name.removeprefix(f"{module.__name__}.") for name in released("python")}
-        return (name for name in {*dir(module), *filter(str.isidentifier, recorded)} if not name.startswith("_"))
+        # `dir` may miss the exports that a module imports lazily.
+        return (name for name in {*dir(module), *getattr(module, "__all__", ())} if not name.startswith("_"))
     if hasattr(module, "__all__"):
         return iter(module.__all__)
 
@@ -522,25 +520,25 @@ def _with_variants(table: Table) -> Table:
 
 
 def documented(table: Table, manual: str) -> Table:
-    """The Python names of which every part occurs in the code spans or blocks of `manual`, or in its headings. Of the
-    constants in `kvstore.limits`, none is added: the manual gives their values, not their names.
-    """
+    """The Python names of which every part occurs in the code spans or blocks of `manual`, or in its headings."""
     code = re.findall(r"(?ms)^```.*?^```|`[^`\n]+`|^#+ [\w.]+$", manual)
     words = set(re.findall(r"\w+", " ".join(code))) | SPECIAL_METHODS
-    return {
-        name: use
-        for name, use in table.items()
-        if set(re.findall(r"\w+", name)) <= words and not name.startswith("kvstore.limits.")
-    }
+    return {name: use for name, use in table.items() if set(re.findall(r"\w+", name)) <= words}
+
+
+def manual() -> str:
+    """What users read: the README, the pages in `docs/`, and the example programs as code blocks."""
+    texts = [pages.read(name) for name in pages.names() if name == "README.md" or name.startswith("docs/")]
+    examples = [path.read_text(encoding="utf-8") for path in sorted((ROOT / "docs/examples").rglob("*.py"))]
+    return "\n".join([*texts, *(f"```\n{example}```" for example in examples)])
 
 
 def main() -> None:
-    """Add new names to the released tables, leaving the existing ones unchanged."""
-    manual = "\n".join(pages.read(name) for name in pages.names() if name.startswith("docs/"))
+    """Replace the released tables by what the manual shows."""
     for kind, read in TABLES.items():
         # The reference pages of the other kinds are generated, and so have every name.
-        now = documented(python(everything=False), manual) if read is python else read()
-        (GOLDEN / f"{kind}.txt").write_text(text(now | released(kind)), encoding="utf-8")
+        shown = documented(python(everything=False), manual()) if read is python else read()
+        (GOLDEN / f"{kind}.txt").write_text(text(shown), encoding="utf-8")
     (GOLDEN / "VERSION").write_text(f"{kvstore.__version__}\n", encoding="utf-8")
 
 
