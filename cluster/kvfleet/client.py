@@ -89,8 +89,6 @@ class AgentClient(Calls):
         except msgspec.DecodeError as error:
             raise InternalError(f"{self.endpoints[0]} is not an agent: {error}", read=not write) from None
 
-    ask = request  # its name up to 0.6
-
     async def register(self, instance_id: str, registration: Any) -> ServiceInstance:
         """Register an instance, replacing any with this id, and return it as registered."""
         return msgspec.convert(await self.request("PUT", _instance_path(instance_id), registration), ServiceInstance)

@@ -1,6 +1,6 @@
 """The limits that the platform enforces. A constant that has a unit includes it in its name."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore import limits as store_limits
 
@@ -104,28 +104,3 @@ SCHEDULE_LATE_S_MAX: Final = 3_600.0  # how long after its due time a run may st
 SCHEDULE_AHEAD_S_MAX: Final = 300.0  # how far the scheduler's clock may be ahead of the store's
 SCHEDULE_LOST_S: Final = 30.0  # a run counts as lost after its host has been silent for this long
 SCHEDULE_RETRY_MAX: Final = store_limits.SCHEDULE_RETRY_MAX
-
-# Names of earlier releases, which `kvstore.limits` serves.
-_ALIASES: Final = {
-    "FLEET_CHECK_TIMES_MAX": "FLEET_CHECK_THRESHOLD_MAX",
-    "FLEET_CONTROL_S": "FLEET_CONTROLLER_STEP_S",
-    "FLEET_CRASHES_S": "FLEET_CRASH_RESET_S",
-    "FLEET_ENDED_KEPT_MAX": "FLEET_EXITED_TASKS_KEPT",
-    "FLEET_FORGET_S": "FLEET_HOST_EXPIRY_S",
-    "FLEET_JOB_LINES_TOLD": "FLEET_JOB_LOG_LINES",
-    "FLEET_LOG_ASKED_BYTES_MAX": "FLEET_LOG_RESPONSE_BYTES_MAX",
-    "FLEET_LOG_LINES_ASKED_MAX": "FLEET_LOG_REQUEST_LINES_MAX",
-    "FLEET_LOG_LINES_TOLD": "FLEET_ERROR_LOG_LINES",
-    "FLEET_LOOK_S": "FLEET_RECONCILE_S",
-    "FLEET_LOST_S": "FLEET_HOST_LOST_S",
-    "FLEET_RETURN_S": "FLEET_REBALANCE_S",
-    "FLEET_STEADY_S": "FLEET_MIN_UPTIME_S",
-    "FLEET_WAITING_MAX": "FLEET_BLOCKING_REQUESTS_MAX",
-}
-
-if not TYPE_CHECKING:  # type checkers would accept any misspelt name
-
-    def __getattr__(name: str) -> object:
-        if name not in _ALIASES:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return globals()[_ALIASES[name]]

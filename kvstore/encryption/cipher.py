@@ -1,7 +1,6 @@
 """AES-256-GCM. The only module that imports `cryptography` for encryption at rest."""
 
 from functools import cache
-from importlib.util import find_spec
 from typing import Any, Final
 
 KEY_BYTES: Final = 32
@@ -11,11 +10,6 @@ TAG_BYTES: Final = 16
 
 class BrokenSeal(Exception):
     """Decryption failed: the key, nonce or context is wrong, or the data was modified."""
-
-
-def installed() -> bool:
-    """Whether `cryptography` is installed. An environment that was set up before 0.14 may lack it."""
-    return find_spec("cryptography") is not None
 
 
 @cache

@@ -48,8 +48,7 @@ export async function loadServices() {
   const [hosts, registered, statuses, deployed, rollouts, schedules, runs] = await Promise.all(tables.map(loadTable));
   const loads = await describeLoads(deployed, rollouts, [...statuses].filter(([host]) => hosts.has(host)).map(([, status]) => status));
   const instances = Map.groupBy(listInstances(hosts, registered, statuses), (instance) => instance.service);
-  // Agents before 0.7.0 do not publish their roles.
-  const served = [...hosts.values()].some((host) => !host.roles || host.roles.events);
+  const served = [...hosts.values()].some((host) => host.roles.events);
   const entries = [
     ...[...new Set([...instances.keys(), ...deployed.keys()])].map((name) => ({
       ...describeService(name, instances.get(name) ?? [], deployed.get(name), rollouts.get(name)),

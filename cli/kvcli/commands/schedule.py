@@ -59,7 +59,6 @@ def add(
     """
     import msgspec
 
-    from kvfleet.deploy.compatibility import require_agent_version
     from kvfleet.deploy.deployments import Deployments
     from kvfleet.events.schedules import Schedule, next_due_ms, no_runner_reason, schedules_table, validate_schedule
     from kvfleet.process.program import Program
@@ -86,7 +85,6 @@ def add(
         definition = new if old is None else _continuing(old, new, given)
         if definition.service:
             await Deployments(client).spec(definition.service)  # raises NotFound
-            await require_agent_version(client, "--service")
         await schedules_table(client).put(name, validate_schedule(definition))
         hosts = await _hosts(client)
         return definition, "" if hosts is None else no_runner_reason(name, definition, hosts)

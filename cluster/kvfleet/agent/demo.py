@@ -197,7 +197,7 @@ async def _wait_for_agent(url: str) -> None:
         deadline = time.monotonic() + _AGENT_START_TIMEOUT_S
         while time.monotonic() < deadline:
             with suppress(NoAgent):
-                await client.ask("GET", "/v1/agent")
+                await client.request("GET", "/v1/agent")
                 return
             await asyncio.sleep(0.1)
 
@@ -205,5 +205,5 @@ async def _wait_for_agent(url: str) -> None:
 async def _instance_pid(addresses: _Addresses) -> int:
     """The pid of one instance of the demo's service."""
     async with AgentClient(addresses.agent) as client:
-        tasks = (await client.ask("GET", "/v1/tasks"))["tasks"]
+        tasks = (await client.request("GET", "/v1/tasks"))["tasks"]
     return next(int(task["pid"]) for task in tasks if task["service"] == _DEMO_PACKAGE and task["pid"] is not None)

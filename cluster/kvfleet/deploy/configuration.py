@@ -93,10 +93,7 @@ def new_service_key(name: str, readers: Mapping[str, str]) -> ServiceKey:
     key = PrivateKey()
     private = seal_for(readers, key.private, name)
     if not private:
-        raise BadRequest(
-            f"no host may run {name} yet, so none could decrypt its secrets. "
-            "A host also needs the package cryptography; restart the agent after installing it"
-        )
+        raise BadRequest(f"no host may run {name} yet, so none could decrypt its secrets")
     return ServiceKey(key.public, private, {host: readers[host] for host in private})
 
 

@@ -24,7 +24,6 @@ from kvfleet import limits
 from kvfleet.build.bundles import BUNDLES_PREFIX
 from kvfleet.build.environments import PYTHON, lock
 from kvfleet.deploy.changes import have_same_code
-from kvfleet.deploy.compatibility import require_agent_version
 from kvfleet.deploy.configuration import (
     Configuration,
     ServiceKey,
@@ -387,9 +386,8 @@ class Deployments:
         return (await store.write(group, cause="restart", repeated=repeated, promoted=promoted))[name]
 
     async def stop(self, name: str) -> None:
-        """Stop all instances until `start`, `scale` or `autoscale` is called. Raises NotFound, BadRequest."""
+        """Stop all instances until `start`, `scale` or `autoscale` is called. Raises NotFound."""
         await self._store.service(name)  # raises NotFound
-        await require_agent_version(self._client, "kv stop")
         # Once an autoscaled service is stopped, its rollout drops the instance count. So the row keeps a copy.
         rollout = await self._store.rollout(name)
 
@@ -423,7 +421,6 @@ class Deployments:
         rollout = await self._store.rollout(name)
         bounds: dict[str, Any] = {"min_replicas": min_replicas, "max_replicas": max_replicas}
         validate_spec(name, with_scaling_range(spec, Service(release=0, replicas=0, **bounds)))
-        await require_agent_version(self._client, "scaling")
 
         def autoscaled(row: Service) -> Service:
             row = row.started()

@@ -8,7 +8,6 @@ from typing import Final
 import msgspec
 
 from kvfleet import limits
-from kvfleet.deploy.compatibility import require_agent_version
 from kvfleet.deploy.releases import DRAINS, assignments_table, find_statuses
 from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.rows import hosts_table, validate_host_name
@@ -45,7 +44,6 @@ async def drain(client: AsyncClient, host: str) -> None:
     """Start moving the deployed instances of a host to other hosts. Raises NotFound, BadRequest."""
     if validate_host_name(host) not in await find_statuses(client):
         raise NotFound(f"no host {host!r} runs deployed services")
-    await require_agent_version(client, "kv agent drain")
     await drains_table(client).put(host, Drain())
 
 

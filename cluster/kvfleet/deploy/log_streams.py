@@ -141,8 +141,8 @@ def _next_batch(follower: _Follower, task_dirs: Mapping[str, Path]) -> LogBatch 
 
 
 def _follower_response_key(public_key: str) -> str:
-    """The dictionary key for a follower's batches in the host's log responses (`HostStatus.said`). It has a suffix,
-    because agents before 0.7 publish a single response under the bare public key.
+    """The dictionary key for a follower's batches in the host's log responses (`HostStatus.said`). The bare public
+    key is that of a single response.
     """
     return f"{public_key} follow"
 
@@ -151,7 +151,7 @@ async def follow_logs(
     client: AsyncClient, name: str, lines: int, *, exclude_host: str = ""
 ) -> AsyncIterator[ReceivedBatch]:
     """Yield the last `lines` log lines of each instance of a service, and then new lines as they are written. Instances
-    on `exclude_host` are left out. Raises Forbidden, and CannotDecrypt if `cryptography` is not installed.
+    on `exclude_host` are left out. Raises Forbidden.
     """
     key = PrivateKey()
     loop = asyncio.get_running_loop()

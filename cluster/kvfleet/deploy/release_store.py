@@ -15,7 +15,6 @@ import msgspec
 from kvfleet import limits
 from kvfleet.build import bundles
 from kvfleet.deploy.changes import describe
-from kvfleet.deploy.compatibility import features_added_after_v0_6, require_agent_version
 from kvfleet.deploy.configuration import (
     Configuration,
     configurations_table,
@@ -319,11 +318,7 @@ class ReleaseStore:
         if len(group) > limits.FLEET_APP_SERVICES_MAX:
             raise BadRequest(f"an application has at most {limits.FLEET_APP_SERVICES_MAX} services")
 
-        for name, release in group.items():
-            if features := features_added_after_v0_6(release):
-                newest_feature = max(features, key=lambda feature: features[feature])
-                await require_agent_version(self._client, newest_feature, features[newest_feature])
-
+        for name in group:
             current_owner = await self.settings_owner(name)
             if current_owner not in (name, owner):
                 raise BadRequest(

@@ -425,8 +425,6 @@ class HostStatus(msgspec.Struct, frozen=True, omit_defaults=True):
         """Why this host cannot read the secrets of a release; "" if it can, or if there are none."""
         if not release.readers:
             return ""
-        if not self.public_key:
-            return "cannot read its secrets without the package cryptography (install it, and restart the agent)"
 
         trusted_key = release.readers.get(host)
         if trusted_key == self.public_key:

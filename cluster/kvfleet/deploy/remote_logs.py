@@ -139,13 +139,8 @@ class LogResponder:
 
 
 def seal_response(public_key: str, text: bytes, service: str) -> dict[str, str]:
-    """Encrypt `text` for `public_key`, and return {public_key: ciphertext}. Returns {} if encryption is not
-    possible.
-    """
-    try:
-        return seal_for({public_key: public_key}, text, SEAL_CONTEXT.format(service))
-    except CannotDecrypt:
-        return {}  # without `cryptography` this host cannot respond
+    """Encrypt `text` for `public_key`, and return {public_key: ciphertext}. Returns {} for an invalid key."""
+    return seal_for({public_key: public_key}, text, SEAL_CONTEXT.format(service))
 
 
 def trim_logs(logs: dict[str, list[str]]) -> dict[str, list[str]]:
@@ -171,8 +166,7 @@ async def read_logs(
     client: AsyncClient, name: str, lines: int, *, exclude_host: str = "", within_s: float = _RESPONSE_WAIT_S
 ) -> dict[str, dict[str, list[str]] | None]:
     """Fetch the last log lines of each instance of a service, by host and instance id, from every host except
-    `exclude_host`. A host that does not respond within `within_s` maps to None. Raises Forbidden, and CannotDecrypt if
-    `cryptography` is not installed.
+    `exclude_host`. A host that does not respond within `within_s` maps to None. Raises Forbidden.
     """
     key = PrivateKey()
     alive = {entry.key async for entry in hosts_table(client).scan()}
@@ -188,7 +182,7 @@ async def read_logs(
 
 async def with_withheld_output(client: AsyncClient, log: Sequence[str]) -> tuple[str, ...]:
     """The output for which the `log` of a deployment is a note, or else `log` itself: if it is no note, or if the host
-    does not have the output any more. Raises Forbidden, and CannotDecrypt if `cryptography` is not installed.
+    does not have the output any more. Raises Forbidden.
     """
     if len(log) != 1 or (note := _WITHHELD_NOTE.fullmatch(log[0])) is None:
         return tuple(log)

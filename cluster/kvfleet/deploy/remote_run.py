@@ -111,8 +111,8 @@ async def _choose_host(client: AsyncClient, name: str) -> tuple[str, int]:
     hosts = [
         host
         for host, status in (await find_statuses(client)).items()
-        if host in alive and status.pythons and status.prepared.get(f"{name}/{good}") == ""  # agents from 0.7 on
+        if host in alive and status.prepared.get(f"{name}/{good}") == ""
     ]
     if not hosts:
-        raise NotFound(f"no host with an agent of 0.7 or later runs release {good} of {name!r}: see 'kv deploy status'")
+        raise NotFound(f"no host runs release {good} of {name!r}: see 'kv deploy status'")
     return random.choice(hosts), good

@@ -10,17 +10,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from kvstore.encryption.cipher import KEY_BYTES, NONCE_BYTES, BrokenSeal, Cipher, installed
+from kvstore.encryption.cipher import KEY_BYTES, NONCE_BYTES, BrokenSeal, Cipher
 from kvstore.errors import LocalError
 from kvstore.util.atomic_file import write_atomically
-from kvstore.util.install_hints import install_command
 
 _HKDF_INFO: Final = b"kvstore fleet secret"
-CRYPTOGRAPHY_MISSING_MESSAGE: Final = f"secrets need the package cryptography: {install_command('cryptography')}"
 
 
 class CannotDecrypt(LocalError):
-    """A secret cannot be decrypted, because this host lacks the key or the library `cryptography` is not installed."""
+    """A secret cannot be decrypted, because this host lacks the key."""
 
     exit_code = 6
 
@@ -29,9 +27,7 @@ class PrivateKey:
     """A private key, which opens the boxes that were sealed with its `public` key."""
 
     def __init__(self, private: bytes | None = None) -> None:
-        """Load the raw key `private`, or generate a new key if it is None. Raises CannotDecrypt if `cryptography` is
-        not installed.
-        """
+        """Load the raw key `private`, or generate a new key if it is None."""
         x25519, _, _ = _import_cryptography()
         self._key = x25519.X25519PrivateKey.generate() if private is None else _load_private_key(private)
         self.public = to_base64(self._key.public_key().public_bytes_raw())
@@ -57,8 +53,7 @@ class PrivateKey:
 
 def seal(public: str, plain: bytes, context: str) -> str:
     """Encrypt `plain` with the public key `public`, and return the sealed box. It can be decrypted only with the
-    matching private key and the same `context`. Raises CannotDecrypt if `cryptography` is not installed, and ValueError
-    for an invalid key.
+    matching private key and the same `context`. Raises ValueError for an invalid key.
     """
     x25519, _, _ = _import_cryptography()
     ephemeral = x25519.X25519PrivateKey.generate()
@@ -85,13 +80,10 @@ def to_base64(raw: bytes) -> str:
     return base64.b64encode(raw).decode()
 
 
-def load_or_create_key(path: str) -> PrivateKey | None:
-    """Load the private key in the file `path`, or generate one and save it there. Returns None if `cryptography` is not
-    installed. Raises CannotDecrypt if the file is invalid.
+def load_or_create_key(path: str) -> PrivateKey:
+    """Load the private key in the file `path`, or generate one and save it there. Raises CannotDecrypt if the file
+    is invalid.
     """
-    if not installed():
-        return None
-
     try:
         with open(path, "rb") as file:
             raw = file.read()
@@ -123,8 +115,7 @@ def _load_public_key(raw: bytes) -> Any:
 
 
 def _import_cryptography() -> tuple[Any, Any, Any]:
-    if not installed():
-        raise CannotDecrypt(CRYPTOGRAPHY_MISSING_MESSAGE)
+    # Imported when it is needed: most commands that import this module seal nothing.
     from cryptography.hazmat.primitives.asymmetric import x25519
     from cryptography.hazmat.primitives.hashes import SHA256
     from cryptography.hazmat.primitives.kdf.hkdf import HKDF

@@ -141,7 +141,7 @@ def validate_schedule(schedule: Schedule) -> Schedule:
     if not 0 <= schedule.retry <= limits.SCHEDULE_RETRY_MAX:
         raise BadRequest(f"retry must be 0 to {limits.SCHEDULE_RETRY_MAX}")
 
-    # The library would accept a sixth field for seconds, as version 0.3.0 of this project did.
+    # The library would accept a sixth field for seconds.
     if len(schedule.cron.split()) != _CRON_FIELD_COUNT:
         raise BadRequest(
             f"{schedule.cron[:64]!r} is not a cron schedule: give {_CRON_FIELD_COUNT} fields, or @hourly, @daily, ..."
@@ -151,15 +151,8 @@ def validate_schedule(schedule: Schedule) -> Schedule:
 
 
 def no_runner_reason(name: str, schedule: Schedule, hosts: Iterable[Host]) -> str:
-    """Explain why none of the live agents can run a schedule. Returns "" if an agent can run it. Also returns "" if
-    this cannot be determined, because an agent's version is too old to publish its roles.
-    """
-    all_roles = []
-    for host in hosts:
-        if host.roles is None:
-            return ""
-        all_roles.append(host.roles)
-
+    """Explain why none of the live agents can run a schedule. Returns "" if an agent can run it."""
+    all_roles = [host.roles for host in hosts]
     if not any(roles.events for roles in all_roles):
         return "no agent runs schedules: start one with 'events = true' in its file"
     patterns = [pattern for roles in all_roles for pattern in roles.schedules]

@@ -13,7 +13,7 @@ import msgspec
 
 from kvfleet.deploy.configuration import Configuration, ServiceKey, decrypt_settings, has_secrets, service_keys_table
 from kvfleet.deploy.releases import Service, find_release, find_statuses, release_key, services_table
-from kvfleet.deploy.sealing import CRYPTOGRAPHY_MISSING_MESSAGE, CannotDecrypt, PrivateKey, load_or_create_key, seal_for
+from kvfleet.deploy.sealing import CannotDecrypt, PrivateKey, load_or_create_key, seal_for
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Cache
 from kvstore.util.atomic_file import write_atomically
@@ -30,7 +30,7 @@ class HostKeys:
         self._client = client
         self._name = name
         self._directory = directory
-        self._host_key: PrivateKey | None = None  # None before `load`, and without `cryptography`
+        self._host_key: PrivateKey | None = None  # None before `load`
         self._services: Cache[Service] = services_table(client).cache()
         self._key_rows: Cache[ServiceKey] = service_keys_table(client).cache()
         self._watching = False
@@ -43,7 +43,7 @@ class HostKeys:
         """The revisions of the service's row and of its key's row, when the key was last sealed for other hosts."""
 
     def load(self) -> str:
-        """Load the keys from disk. Returns the host's public key, or "" if `cryptography` is not installed."""
+        """Load the keys from disk. Returns the host's public key."""
         self._directory.mkdir(parents=True, exist_ok=True)
         self._host_key = load_or_create_key(str(self._directory / _HOST_KEY_FILE))
 
@@ -53,7 +53,7 @@ class HostKeys:
             boxes = {}  # they are in the store as well
         for service, box in boxes.items():
             self._import_key(service, box)
-        return "" if self._host_key is None else self._host_key.public
+        return self._host_key.public
 
     async def start_watching(self) -> None:
         """Start watching the services and their keys. Raises KvError."""
@@ -79,11 +79,8 @@ class HostKeys:
 
     async def fetch_service_key(self, service: str) -> bool:
         """Try to obtain a service's current key, from the store or from another host. Returns whether this host now has
-        it. Raises CannotDecrypt if `cryptography` is not installed.
+        it.
         """
-        if self._host_key is None:
-            raise CannotDecrypt(f"{CRYPTOGRAPHY_MISSING_MESSAGE}, and then restart the agent")
-
         self._import_keys_from_store()
         if service not in self._key_rows:
             return False

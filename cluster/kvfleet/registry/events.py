@@ -1,7 +1,7 @@
 """Events that are published in the same transaction as the change that they describe.
 
-If the store refuses the events, because a stream is full, a node is too old or the caller has no permission, the
-change is written without them.
+If the store refuses the events, because a stream is full or the caller has no permission, the change is written
+without them.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ import structlog
 
 from kvstore.client import AsyncClient, txn
 from kvstore.client.txn import TxnResult
-from kvstore.errors import BadRequest, Forbidden, RouteNotFound, StreamFull, StreamNotFound, TooLarge, UpgradeIncomplete
+from kvstore.errors import BadRequest, Forbidden, StreamFull, StreamNotFound, TooLarge
 
 DEPLOYMENTS_STREAM: Final = "deployments"
 SCHEDULES_STREAM: Final = "schedules"
@@ -20,8 +20,7 @@ SERVICES_STREAM: Final = "services"
 
 _EVENTS_KEPT: Final = 10_000
 _RETRY_S: Final = 60.0
-# A node that predates streams knows neither their routes nor their step in a transaction.
-_EVENT_REFUSED_ERRORS: Final = (Forbidden, StreamFull, UpgradeIncomplete, RouteNotFound, BadRequest, TooLarge)
+_EVENT_REFUSED_ERRORS: Final = (Forbidden, StreamFull, BadRequest, TooLarge)
 
 log = structlog.get_logger("kvfleet")
 

@@ -128,7 +128,7 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
 
 class Host(msgspec.Struct, frozen=True, omit_defaults=True):
     """The store's record of a host whose agent is alive. `agent` is the agent's unique id, which distinguishes two
-    hosts that were given the same name. `roles` is None if the agent's version is older than 0.7.0.
+    hosts that were given the same name.
     """
 
     address: str
@@ -136,7 +136,7 @@ class Host(msgspec.Struct, frozen=True, omit_defaults=True):
     """The unique id of the host's agent."""
     version: str
     started_at_ms: int
-    roles: Roles | None = None
+    roles: Roles = msgspec.field(default_factory=Roles)
 
 
 class HostInstances(msgspec.Struct, frozen=True):

@@ -1,4 +1,4 @@
-"""An agent of an earlier release is replaced by this one, and its services and its HAProxy keep running."""
+"""An agent of the previous release is replaced by this one, and its services and its HAProxy keep running."""
 
 import json
 import os
@@ -7,10 +7,8 @@ import urllib.request
 import pytest
 
 from tests.support.fleet.proxied import ProxiedHost, needs_haproxy, running_agent, steady_requests
-from tests.support.releases import RELEASE_0_10, RELEASE_0_11, unpack_source
+from tests.support.releases import RELEASE_0_20, unpack_source
 from tests.support.steady import wait_for
-
-RELEASE_COMMITS = {"0.10.0": RELEASE_0_10, "0.11.0": RELEASE_0_11}
 
 pytestmark = [pytest.mark.long, needs_haproxy]
 
@@ -20,16 +18,15 @@ def running_pids(host):
         return {task["id"]: task["pid"] for task in json.load(response)["tasks"] if task["state"] == "running"}
 
 
-@pytest.mark.parametrize(("version", "commit"), RELEASE_COMMITS.items())
-def test_services_keep_running_while_their_agent_is_upgraded(kv_cluster, tmp_path, version, commit):
-    old = unpack_source(commit, tmp_path / "old")
+def test_services_keep_running_while_their_agent_is_upgraded(kv_cluster, tmp_path):
+    old = unpack_source(RELEASE_0_20, tmp_path / "old")
     host = ProxiedHost(tmp_path, kv_cluster(1).endpoints[0], settings="")
     current_path = host.env["PYTHONPATH"]
     host.env["PYTHONPATH"] = os.pathsep.join(str(old / folder) for folder in (".", "cli", "cluster", "jepsen-like"))
 
     try:
         with running_agent(host):
-            assert version in host.kv("--version")
+            assert "0.20.0" in host.kv("--version")
             host.deploy("shop", "replicas = 2\nerrors_max = 5")
             pids_before = running_pids(host)
 

@@ -210,7 +210,7 @@ async def _assert_all_forbidden(client: AsyncClient, token: str, agent: str, com
                 ("DELETE", "/v1/hosts/gone", None),
             ):
                 with pytest.raises(expected_error):
-                    await agent_client.ask(method, path, body)
+                    await agent_client.request(method, path, body)
 
     async with AgentClient(agent) as agent_client:
         check = {"service_name": "shop", "port": 1, "check": {"command": ["sh", "-c", command]}}

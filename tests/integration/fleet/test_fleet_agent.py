@@ -14,7 +14,7 @@ from kvfleet.registry.agent import Agent
 from kvfleet.registry.checks import HealthChecker
 from kvfleet.registry.rows import Check, HealthState, ServiceInstance, edit_instance, instances_table
 from kvstore.client import AsyncClient
-from kvstore.errors import BadRequest, Forbidden, KvError, NotFound, RouteNotFound, StreamFull, UpgradeIncomplete
+from kvstore.errors import BadRequest, Forbidden, KvError, NotFound, StreamFull
 from tests.support.fleet.in_process_hosts import client, wait_until_connected
 from tests.support.steady import eventually
 
@@ -125,7 +125,7 @@ async def test_instance_changes_are_published_once(agents: Callable, client: Asy
     assert (stream["bounds"]["events"], stream["bounds"]["discard"]) == (10_000, True)
 
 
-@pytest.mark.parametrize("refusal", [Forbidden, UpgradeIncomplete, StreamFull, RouteNotFound])
+@pytest.mark.parametrize("refusal", [Forbidden, StreamFull])
 async def test_registry_works_when_the_store_refuses_events(
     agents: Callable, client: AsyncClient, listening_port: int, monkeypatch: pytest.MonkeyPatch, refusal: type[KvError]
 ) -> None:

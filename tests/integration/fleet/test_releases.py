@@ -119,14 +119,6 @@ async def test_a_route_belongs_to_one_service(client: AsyncClient, route: str) -
     await deployments.deploy("blog", replace(SLEEPER, route="shop.example"))
 
 
-async def test_release_unreadable_by_an_older_agent_is_refused(client: AsyncClient) -> None:
-    await rows.hosts_table(client).put("old", rows.Host("127.0.0.1", agent="a", version="0.6.0", started_at_ms=0))
-    deployments = Deployments(client)
-    await deployments.deploy("shop", SLEEPER)
-    with pytest.raises(BadRequest, match="'stop_signal' needs agents of version 0.7 or later, and 'old' runs 0.6.0"):
-        await deployments.deploy("shop", replace(SLEEPER, stop_signal="INT"))
-
-
 @pytest.mark.parametrize(
     ("spec", "exact"),
     [

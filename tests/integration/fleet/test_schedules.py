@@ -345,9 +345,9 @@ def test_cron_macros_are_stored_as_five_fields() -> None:
 def test_a_schedule_that_no_agent_runs_says_what_is_missing() -> None:
     command = Schedule(cron="@daily", program=Program(command="true"))
     event = Schedule(cron="@daily", stream="s")
-    scheduler, worker, old = (
+    scheduler, worker = (
         Host("", agent="", version="", started_at_ms=0, roles=each)
-        for each in (Roles(events=True), Roles(schedules=("back*",)), None)
+        for each in (Roles(events=True), Roles(schedules=("back*",)))
     )
 
     assert "'events = true'" in no_runner_reason("backup", event, [])
@@ -355,7 +355,6 @@ def test_a_schedule_that_no_agent_runs_says_what_is_missing() -> None:
     assert 'schedules = ["report"]' in no_runner_reason("report", command, [scheduler, worker])
     assert no_runner_reason("backup", command, [scheduler, worker]) == ""
     assert no_runner_reason("backup", event, [scheduler]) == ""
-    assert no_runner_reason("backup", command, [old]) == ""
 
 
 def test_schedule_without_a_time_zone_uses_utc() -> None:

@@ -18,7 +18,6 @@ from kvfleet.deploy.reports import ProxyStatus
 from kvfleet.process import shim
 from kvfleet.registry.agent import saved_address
 from kvfleet.registry.rows import ServiceInstance
-from kvstore.errors import BadRequest
 from tests.support.fleet.in_process_hosts import SLEEPER, client, final_status, hosts, wait_until_placeable
 from tests.support.steady import eventually
 
@@ -162,13 +161,3 @@ def test_agent_warns_of_a_directory_that_its_user_cannot_reach(tmp_path) -> None
         for directory in (tmp_path.root, tmp_path):
             _warn_of_unusable_user("daemon", directory)
     assert [each["problem"] for each in logs] == [f"it cannot reach the releases in {tmp_path}; move data_dir"]
-
-
-async def test_agent_that_started_without_cryptography_says_that_it_needs_a_restart(client, hosts, monkeypatch) -> None:
-    with monkeypatch.context() as patch:
-        patch.setattr("kvfleet.deploy.sealing.installed", lambda: False)
-        await wait_until_placeable(await hosts("one"))
-    deployments = Deployments(client)
-    await deployments.deploy("shop", SLEEPER)
-    with pytest.raises(BadRequest, match="restart the agent"):
-        await deployments.configure("shop", ENV_FILE)

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from kvcli.exit_codes import Exit
+from kvfleet.deploy.releases import find_statuses, remove_host
 from kvfleet.deployments import Deployments
-from kvfleet.releases import find_statuses, remove_host
 from kvstore.client import AsyncClient, txn
 from kvstore.client.tables import Table
 from kvstore.errors import BadRequest, NotFound
