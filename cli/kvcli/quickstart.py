@@ -15,7 +15,6 @@ import sys
 import sysconfig
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -58,12 +57,7 @@ _NOT_LIBRARY: Final = (b"site-packages/", b"dist-packages/")
 _FINDINGS_SHOWN_MAX: Final = 10
 _OUTCOME_WORDS: Final = {"acknowledged": "served", "refused": "refused", "unknown": "unknown"}
 # The other protocols need further ports. The user's cluster keeps its settings, and may be too large for many backups.
-# Its nodes may still run an earlier release, which has no time to live at ONE.
-_KINDS: Final = tuple(
-    replace(kind, levels=("quorum", "all")) if "ttl" in kind.name else kind
-    for kind in KINDS
-    if kind.protocol == "http" and kind not in (SETTING, BACKUP)
-)
+_KINDS: Final = tuple(kind for kind in KINDS if kind.protocol == "http" and kind not in (SETTING, BACKUP))
 
 
 async def run(cluster: Cluster) -> list[str]:

@@ -129,9 +129,6 @@ class FaultEvent(NamedTuple):
     value: Any
 
 
-Fault = FaultEvent  # the name in earlier releases
-
-
 class Observation(NamedTuple):
     """A node's self-reported state. `view` has some of term, role, commit_index and digest {"index", "value"}."""
 
@@ -413,6 +410,3 @@ def answered(op: Operation, value: Callable[[Any], str]) -> str:
     if op.outcome == "fail":
         return f"failed: {op.error}" if op.error else "failed"
     return f"unknown: {op.error}" if op.error else "unknown"
-
-
-asked = requested  # the name in earlier releases

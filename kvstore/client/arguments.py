@@ -54,18 +54,13 @@ def optional_seconds(name: str, duration: Duration | None) -> float | None:
     return None if duration is None else seconds(name, duration)
 
 
-def lifetime(ttl: Duration | None, ttl_seconds: Duration | None = None) -> float:
-    """The seconds of `ttl`, or else of its older name `ttl_seconds`, within the bounds of a lease."""
-    name = "ttl_seconds" if ttl is None else "ttl"
-    duration = ttl_seconds if ttl is None else ttl
-    if duration is None:
-        raise TypeError("'ttl' is required: a number of seconds or a timedelta")
-
-    number = seconds(name, duration)
+def lifetime(ttl: Duration) -> float:
+    """The seconds of `ttl`, within the bounds of a lease."""
+    number = seconds("ttl", ttl)
     if not limits.LEASE_TTL_MS_MIN <= number * 1000 <= limits.LEASE_TTL_MS_MAX:
         min_s = limits.LEASE_TTL_MS_MIN / 1000
         max_days = limits.LEASE_TTL_MS_MAX / 86_400_000
-        raise InvalidArgument(f"'{name}' must be between {min_s:g} second and {max_days:g} days, not {number:g} s")
+        raise InvalidArgument(f"'ttl' must be between {min_s:g} second and {max_days:g} days, not {number:g} s")
     return number
 
 

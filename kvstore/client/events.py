@@ -209,13 +209,16 @@ class EventCalls(Calls):
         """The first `limit` events between `after` and `before`, each an id or a time, and both exclusive. If there is
         none, it waits for one for `wait_s`, in addition to `timeout_s`.
 
-        `reverse`: the last ones, newest first, without waiting. For the next page pass the last event as `before`. With
-        `reverse` and without `before`, `after` is an older name of `before`: it gives the *earlier* events.
+        `reverse`: the last ones, newest first, without waiting. For the next page pass the last event as `before`.
+        `after` then needs `before` too.
         """
+        if reverse and after is not None and before is None:
+            raise InvalidArgument("with 'reverse', 'after' needs 'before'; the earlier events are 'before='", read=True)
+
         # A node takes only the position at which to start, in either direction. `stop` is applied here afterwards.
         start = _position(after)
         stop = _position(before, "before")
-        if reverse and stop is not None:
+        if reverse:
             start, stop = stop, start
 
         events = (await self._page(stream, start, limit, reverse, wait_s, level, timeout_s)).events

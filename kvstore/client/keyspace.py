@@ -1,8 +1,8 @@
 """Keys of all types, including lists, hashes, sets, sorted sets and streams, as methods of AsyncClient."""
 
 import json
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import suppress
 from heapq import nlargest
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -12,7 +12,7 @@ from kvstore.client.arguments import Duration, LevelName, refuse_empty_bounds
 from kvstore.client.data import Data, as_bytes, maybe_bytes
 from kvstore.client.results import bytes_field, decode_json, foreign
 from kvstore.client.transport import Reply, Request
-from kvstore.errors import Compacted, RouteNotFound
+from kvstore.errors import Compacted
 from kvstore.model.dumps import KeyInfo, KeyPart, info_from_json, part_from_json, part_json
 
 T = TypeVar("T")
@@ -56,7 +56,7 @@ class Usage(NamedTuple):
 
 class KeyspaceCalls(Calls):
     """A range is one `key`, a `prefix`, or `start` up to but excluding `end`. Long ranges are read in pages, each at
-    its own moment; `timeout_s` applies to each page. A node older than 0.11 raises RouteNotFound.
+    its own moment; `timeout_s` applies to each page.
     """
 
     @flattened  # callers get the keys one by one, not the pages that this yields
@@ -92,8 +92,7 @@ class KeyspaceCalls(Calls):
         """The number of strings, collections and streams in a range."""
         level = self._level_or_default(level)
         parameters = query([*_range(prefix, key=None, start=start, end=end), ("limit", 0), ("level", level)])
-        with _explaining_old_node():
-            reply = await self._send(Request("GET", "/v1/keys", parameters, JSON, body=None, write=False), timeout_s)
+        reply = await self._send(Request("GET", "/v1/keys", parameters, JSON, body=None, write=False), timeout_s)
         return KeyCounts(*_numbers(reply.body, KeyCounts._fields, read=True))
 
     @flattened
@@ -128,8 +127,7 @@ class KeyspaceCalls(Calls):
         level = self._level_or_default(level)
         body = json.dumps({"parts": [part_json(part) for part in parts]}, ensure_ascii=False).encode()
         request = Request("POST", "/v1/restore", query([("level", level)]), JSON_BODY, body, write=True)
-        with _explaining_old_node():
-            reply = await self._write(request, level, idempotency_key, timeout_s)
+        reply = await self._write(request, level, idempotency_key, timeout_s)
         return _parse_list(decode_json(reply.body, read=False), "errors", lambda error: error, read=False)
 
     async def delete_keys(
@@ -149,8 +147,7 @@ class KeyspaceCalls(Calls):
         level = self._level_or_default(level)
         parameters = query([*_range(prefix, key, start, end, read=False), ("level", level)])
         request = Request("DELETE", "/v1/keys", parameters, JSON, body=None, write=True)
-        with _explaining_old_node():
-            reply = await self._administer(request, timeout_s)
+        reply = await self._administer(request, timeout_s)
         return KeysDeleted(*_numbers(reply.body, KeysDeleted._fields, read=False))
 
     async def usage(
@@ -201,8 +198,7 @@ class KeyspaceCalls(Calls):
         cursor: str | None = None
         while True:
             request = Request("GET", path, query([*parameters, ("cursor", cursor)]), JSON, body=None, write=False)
-            with _explaining_old_node():
-                page = decode_json((await self._request_page(request, timeout_s)).body, read=True)
+            page = decode_json((await self._request_page(request, timeout_s)).body, read=True)
             yield page
             cursor = page.get("cursor")
             if cursor is None:
@@ -218,18 +214,6 @@ class KeyspaceCalls(Calls):
             with suppress(Compacted):
                 return await self._send(request, timeout_s)
         return await self._send(request, timeout_s)
-
-
-@contextmanager
-def _explaining_old_node() -> Iterator[None]:
-    """Rewords RouteNotFound, so that it names the version that is needed."""
-    try:
-        yield
-    except RouteNotFound as error:
-        is_read = error.outcome is None  # only the error of a write has an outcome
-        raise RouteNotFound(
-            "requests for keys of all types need a node of version 0.11 or later", read=is_read
-        ) from None
 
 
 def _range(

@@ -47,7 +47,7 @@ async def sleep_until(moment: float, pacing: Pacing) -> None:
 
 
 class _Leases(Protocol):
-    async def grant(self, ttl_seconds: float, *, timeout_s: float | None = None) -> int: ...
+    async def grant(self, ttl: float, *, timeout_s: float | None = None) -> int: ...
 
     async def revoke(self, lease_id: int, *, timeout_s: float | None = None) -> int: ...
 
@@ -123,9 +123,9 @@ class AsyncLease:
     """
 
     def __init__(
-        self, client: _Leases, ttl_seconds: float, timeout_s: float, pacing: Pacing, group: LeaseGroup | None = None
+        self, client: _Leases, ttl: float, timeout_s: float, pacing: Pacing, group: LeaseGroup | None = None
     ) -> None:
-        self.ttl_seconds = ttl_seconds
+        self._ttl_s = ttl
         self._client = client
         self._timeout_s = timeout_s
         self._pacing = pacing
@@ -150,7 +150,7 @@ class AsyncLease:
     @property
     def ttl(self) -> float:
         """The time to live, in seconds."""
-        return self.ttl_seconds
+        return self._ttl_s
 
     @property
     def held(self) -> bool:
@@ -168,8 +168,6 @@ class AsyncLease:
         if self._keeping is None or self._lost.is_set():
             return 0.0
         return max(0.0, self._expires_at - self._pacing.now())
-
-    remaining_seconds = remaining_s
 
     @property
     def _inherited(self) -> bool:
@@ -226,13 +224,13 @@ class AsyncLease:
     async def _grant(self, closings: int) -> tuple[int, float]:
         """The id of a new lease, and when it expires (rule 2). `closings`: `LeaseGroup.closings` before the grant."""
         started = self._pacing.now()
-        lease_id = await self._client.grant(self.ttl_seconds, timeout_s=self._timeout_s)
+        lease_id = await self._client.grant(self._ttl_s, timeout_s=self._timeout_s)
         granted_at = self._pacing.now()
-        expires_at = started + self.ttl_seconds
+        expires_at = started + self._ttl_s
 
         # The client counts from `started`, so a slow grant (a login, a new session, a failover) may have used up most
         # of the time. Nothing relies on the lease yet, so it is renewed at once instead of counting as lost.
-        third_s = self.ttl_seconds / 3
+        third_s = self._ttl_s / 3
         timeout_s = min(third_s, started + self._timeout_s - granted_at)
         expires_soon = expires_at - granted_at < third_s
         client_was_closed = self._group.closings != closings
@@ -240,7 +238,7 @@ class AsyncLease:
             with suppress(KvError, LocalError):
                 renewal = await self._client.keep_alive([lease_id], timeout_s=timeout_s)
                 if lease_id not in renewal.gone:
-                    expires_at = granted_at + self.ttl_seconds
+                    expires_at = granted_at + self._ttl_s
         return lease_id, expires_at
 
     async def end(self) -> None:
@@ -280,13 +278,13 @@ class AsyncLease:
 
         loss_reason = ""
         try:
-            deleted_keys = await self._client.revoke(lease_id, timeout_s=min(self._timeout_s, self.ttl_seconds))
+            deleted_keys = await self._client.revoke(lease_id, timeout_s=min(self._timeout_s, self._ttl_s))
             if has_key and not deleted_keys:
                 loss_reason = _key_deleted_reason(lease_id)
         except LeaseNotFound:
             loss_reason = _gone_reason(lease_id)
         except (KvError, LocalError) as error:
-            message = f"{failure_prefix}, and expires within {self.ttl_seconds:g} s: {error}"
+            message = f"{failure_prefix}, and expires within {self._ttl_s:g} s: {error}"
             if isinstance(error, Forbidden):
                 message += ". The user needs the permissions 'lease', and 'delete' on those keys."
                 if strict:
@@ -309,7 +307,7 @@ class AsyncLease:
 
     async def _keep_alive(self) -> None:
         """Sends a keepalive after each third of the time to live, until the lease is lost (rule 1)."""
-        third_s = self.ttl_seconds / 3
+        third_s = self._ttl_s / 3
         first_due_at = self._expires_at - 2 * third_s
         await sleep_until(first_due_at, self._pacing)
 
@@ -323,7 +321,7 @@ class AsyncLease:
                     self._found_gone = True
                     self._lose(_gone_reason(self._id))
                 elif not self.lost:
-                    self._expires_at = sent_at + self.ttl_seconds
+                    self._expires_at = sent_at + self._ttl_s
                     await self._check_key(next_due_at)
             except (KvError, LocalError):
                 next_due_at = self._pacing.now() + min(limits.RETRY_BACKOFF_S_MAX, third_s)
@@ -331,7 +329,7 @@ class AsyncLease:
 
     async def _check_key(self, keepalive_due: float) -> None:
         """Loses the lease if its lock's key is gone (rule 5). Skipped if it could delay the next keepalive."""
-        timeout_s = self.ttl_seconds / 6  # half of the time between two keepalives
+        timeout_s = self._ttl_s / 6  # half of the time between two keepalives
         if self._has_key is None or self._pacing.now() + timeout_s > keepalive_due:
             return
         with suppress(KvError, LocalError):
@@ -345,7 +343,7 @@ class AsyncLease:
         self._lose(self._expiry_reason())
 
     def _expiry_reason(self) -> str:
-        return f"lease {self._id} could not be kept alive for {self.ttl_seconds:g} s"
+        return f"lease {self._id} could not be kept alive for {self._ttl_s:g} s"
 
     def _lose(self, reason: str) -> None:
         """Marks the lease as lost. The first reason stays."""

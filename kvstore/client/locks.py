@@ -67,7 +67,7 @@ class LockClient(Reader, Protocol):
         self, compare: Sequence[Comparison] = ..., then: Sequence[Step] = ..., *, timeout_s: float | None = ...
     ) -> TxnResult: ...
 
-    def lease(self, ttl_seconds: float = ..., *, timeout_s: float | None = ...) -> AsyncLease: ...
+    def lease(self, ttl: float = ..., *, timeout_s: float | None = ...) -> AsyncLease: ...
 
     def _reopen_if_forked(self) -> None: ...
 
@@ -126,7 +126,7 @@ class AsyncLock:
         client: LockClient,
         name: str | bytes,
         value: bytes,
-        ttl_seconds: float,
+        ttl: float,
         timeout_s: float,
         *,
         wait_s: float | None = None,
@@ -135,7 +135,7 @@ class AsyncLock:
         self.name = name.encode() if isinstance(name, str) else name
         self._client = at_quorum(client)
         self._value = value
-        self._ttl_seconds = ttl_seconds
+        self._ttl_s = ttl
         self._timeout_s = timeout_s
         self._wait_s = wait_s
         self._done_key = None if once is None else done_key(self.name, once)
@@ -145,7 +145,7 @@ class AsyncLock:
         """Sets the state of a lock that was never acquired: no key, no token, and a lease that has not begun."""
         self.key = b""
         self.token = 0
-        self._lease = self._client.lease(self._ttl_seconds, timeout_s=self._timeout_s)
+        self._lease = self._client.lease(self._ttl_s, timeout_s=self._timeout_s)
         self._local = asyncio.Lock()  # the other users of this object wait here (rule 6)
         self._held = False  # acquired and not released; unlike `held`, it stays true if the lock is lost
 
@@ -189,8 +189,6 @@ class AsyncLock:
     def remaining_s(self) -> float:
         """Seconds until it is lost if the cluster cannot be reached; 0 if it is lost or not held."""
         return self._lease.remaining_s
-
-    remaining_seconds = remaining_s
 
     async def wait_lost(self, timeout_s: Duration | None = None) -> bool:
         """Waits until it is lost, or for `timeout_s`. Returns whether it is lost."""
@@ -291,7 +289,7 @@ class AsyncLock:
         own_contenders.check_open()
         self.key = b""
         self.token = 0
-        lease = self._client.lease(self._ttl_seconds, timeout_s=self._timeout_s)
+        lease = self._client.lease(self._ttl_s, timeout_s=self._timeout_s)
         self._lease = lease
         own_contenders.leases[lease] = None  # an ordered set; closing the client ends these leases (rule 8)
 
@@ -372,14 +370,14 @@ class AsyncElection:
         client: LockClient,
         name: str | bytes,
         value: bytes,
-        ttl_seconds: float,
+        ttl: float,
         timeout_s: float,
         *,
         wait_s: float | None = None,
     ) -> None:
         self._client = at_quorum(client)
         self._timeout_s = timeout_s
-        self._lock = _Leadership(client, name, value, ttl_seconds, timeout_s, wait_s=wait_s)
+        self._lock = _Leadership(client, name, value, ttl, timeout_s, wait_s=wait_s)
 
     @property
     def key(self) -> bytes:
@@ -410,8 +408,6 @@ class AsyncElection:
     def remaining_s(self) -> float:
         """Seconds until leadership is lost if the cluster cannot be reached; 0 if it is lost or not held."""
         return self._lock.remaining_s
-
-    remaining_seconds = remaining_s
 
     async def wait_lost(self, timeout_s: Duration | None = None) -> bool:
         """Waits until leadership is lost, or for `timeout_s`. Returns whether it is lost."""

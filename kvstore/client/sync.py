@@ -261,8 +261,6 @@ class _LeaseLike(Wrapper[L_co]):
         self._thread.check()
         return self._wrapped.remaining_s
 
-    remaining_seconds = remaining_s
-
     def wait_lost(self, timeout_s: Duration | None = None) -> bool:
         """Waits until it is lost, or for `timeout_s`. Returns whether it is lost."""
         try:
@@ -327,8 +325,6 @@ class Lease(_LeaseLike[AsyncLease]):
     def ttl(self) -> float:
         """The time to live, in seconds."""
         return self._wrapped.ttl
-
-    ttl_seconds = ttl
 
     begin = blocking(AsyncLease.begin)
     end = blocking(AsyncLease.end)
@@ -653,7 +649,6 @@ class Client(Wrapper[AsyncClient], Configurable):
         start: int | None = None,
         previous: bool = False,
         reconnect_timeout_s: Duration | None = None,
-        patience_s: Duration | None = None,
         timeout_s: Duration | None = None,
     ) -> Watch:
         """Every change of `key`, or of all keys with `prefix`, once and in order, also when nodes fail:
@@ -662,7 +657,7 @@ class Client(Wrapper[AsyncClient], Configurable):
 
         `start`: the first revision; by default the watch starts when it connects. `previous`: events also carry the
         record before the change. It connects within `timeout_s`, or raises as a read does. Later it reconnects for
-        ever, or for `reconnect_timeout_s` (older name: `patience_s`).
+        ever, or for `reconnect_timeout_s`.
 
         Iteration raises Compacted, with the `revision` at which a new watch can start, if the history is too short.
         """
@@ -673,28 +668,24 @@ class Client(Wrapper[AsyncClient], Configurable):
             start=start,
             previous=previous,
             reconnect_timeout_s=reconnect_timeout_s,
-            patience_s=patience_s,
             timeout_s=timeout_s,
         )
         return Watch(runner, watch)
 
-    def lease(
-        self, ttl_seconds: Duration = 30.0, *, ttl: Duration | None = None, timeout_s: Duration | None = None
-    ) -> Lease:
+    def lease(self, ttl: Duration = 30.0, *, timeout_s: Duration | None = None) -> Lease:
         """A lease that is kept alive while its block runs, and revoked with its keys at the end:
         `with client.lease(ttl=30) as lease: client.put("k", "v", lease=lease)`.
 
-        `ttl` (older name: `ttl_seconds`): how long it outlives this process. The end of the block raises LeaseLost if
-        the lease was lost meanwhile.
+        `ttl`: how long it outlives this process. The end of the block raises LeaseLost if the lease was lost
+        meanwhile.
         """
-        return Lease(self._runner(), self._wrapped.lease(ttl_seconds, ttl=ttl, timeout_s=timeout_s))
+        return Lease(self._runner(), self._wrapped.lease(ttl, timeout_s=timeout_s))
 
     def lock(
         self,
         name: Data,
-        ttl_seconds: Duration = 10.0,
+        ttl: Duration = 10.0,
         *,
-        ttl: Duration | None = None,
         wait_s: Duration | None = None,
         once: str | date | None = None,
         value: Data = b"",
@@ -703,8 +694,8 @@ class Client(Wrapper[AsyncClient], Configurable):
         """A lock across processes, granted in order of arrival: `with client.lock("name") as lock: ...`.
 
         `wait_s`: how long to wait for other holders before LockTimeout is raised; 0 takes the lock only if it is free,
-        None waits for ever. `ttl` (older name: `ttl_seconds`): a holder that is silent for so long loses the lock.
-        `value` is shown to others as the holder.
+        None waits for ever. `ttl`: a holder that is silent for so long loses the lock. `value` is shown to others as
+        the holder.
 
         `once`: a label of this run, such as today's date. When the block ends without an exception, the key
         `NAME.done/LABEL` is written, and every later block with this label raises AlreadyDone instead of running.
@@ -712,26 +703,23 @@ class Client(Wrapper[AsyncClient], Configurable):
         `lock.token` is the fencing token; `lock.guard` is a comparison that holds as long as the lock is held.
         As a decorator, `@client.lock("name")` holds the lock during each call of a function.
         """
-        lock = self._wrapped.lock(
-            name, ttl_seconds, ttl=ttl, wait_s=wait_s, once=once, value=value, timeout_s=timeout_s
-        )
+        lock = self._wrapped.lock(name, ttl, wait_s=wait_s, once=once, value=value, timeout_s=timeout_s)
         return Lock(self._runner(), lock, self)
 
     def elect(
         self,
         name: Data,
         value: Data = b"",
-        ttl_seconds: Duration = 10.0,
+        ttl: Duration = 10.0,
         *,
-        ttl: Duration | None = None,
         wait_s: Duration | None = None,
         timeout_s: Duration | None = None,
     ) -> Election:
         """A leader election: `with client.elect("name", "me") as leadership: ...` waits until this candidate leads,
         runs the block, and resigns. `leader()` and `observe()` report the leader without campaigning.
 
-        `value` identifies the candidate. `ttl` (older name: `ttl_seconds`): a leader that is silent for so long is
-        replaced. `wait_s`: how long to campaign before LockTimeout is raised; None for ever.
+        `value` identifies the candidate. `ttl`: a leader that is silent for so long is replaced. `wait_s`: how long to
+        campaign before LockTimeout is raised; None for ever.
         """
-        election = self._wrapped.elect(name, value, ttl_seconds, ttl=ttl, wait_s=wait_s, timeout_s=timeout_s)
+        election = self._wrapped.elect(name, value, ttl, wait_s=wait_s, timeout_s=timeout_s)
         return Election(self._runner(), election)

@@ -28,7 +28,7 @@ from kvstore.client._retry.calls import StreamCall
 from kvstore.client._retry.failover import Failover
 from kvstore.client.results import bytes_field, foreign, key_json, record_from_json, record_json
 from kvstore.client.retry import Pacing
-from kvstore.client.transport import AttemptFailed, Broken, Request, Stream, Transport
+from kvstore.client.transport import AttemptFailed, Broken, Request, Stream
 from kvstore.errors import Compacted, InternalError, KvError, LocalError
 from kvstore.model.results import Record
 
@@ -136,7 +136,6 @@ class AsyncWatch:
     def __init__(
         self,
         failover: Failover,
-        transport: Transport,  # unused, but part of a released signature
         pacing: Pacing,
         *,
         key: bytes | None,
@@ -144,7 +143,7 @@ class AsyncWatch:
         start: int | None,
         previous: bool,
         timeout_s: float,
-        patience_s: float | None,
+        reconnect_timeout_s: float | None,
     ) -> None:
         self.revision: int | None = None if start is None else start - 1
         """Every change up to this revision has been delivered; None until the watch has connected."""
@@ -157,7 +156,7 @@ class AsyncWatch:
             ("timeout_ms", max(1, min(int(timeout_s * 1000), limits.TIMEOUT_MS_MAX))),
         ]
         self._timeout_s = timeout_s
-        self._reconnect_timeout_s = math.inf if patience_s is None else patience_s
+        self._reconnect_timeout_s = math.inf if reconnect_timeout_s is None else reconnect_timeout_s
 
         self._partial: list[WatchEvent] = []  # the changes of a revision whose last one has not arrived (rule 2)
         self._partial_bytes = 0

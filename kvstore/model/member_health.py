@@ -25,13 +25,11 @@ def why_unhealthy(*, reachable: bool = True, not_ready: str | None = None, writa
 
 def unhealthy_members(view: ClusterView) -> dict[str, str]:
     """The reason for each member of `view` that cannot be counted on, by name."""
-    # Before 0.14 a view does not say whether a member is writable, so only this alarm shows a hung disk.
-    overdue = {alarm.get("node") for alarm in view.alarms if alarm.get("code") == "sync_overdue"}
     reasons = {
         member.name: why_unhealthy(
             reachable=member.reachable,
             not_ready=None if view.leader is None else member.not_ready,  # without a leader, no member is ready
-            writable=member.writable is not False and member.name not in overdue,
+            writable=member.writable is not False,
         )
         for member in view.members
     }

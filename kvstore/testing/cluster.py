@@ -207,7 +207,6 @@ class SimCluster:
         self.processes: dict[str, SimProcess] = {}
         self.starts = dict.fromkeys(self.names, 0)
         self.monitors: dict[str, NodeMonitor] = {}
-        self.watches = self.monitors  # the name in earlier releases
 
         # Monitors of permanently lost disks: the entries they acknowledged were durable at the time.
         self.lost_disks: list[NodeMonitor] = []
@@ -710,10 +709,6 @@ class SimCluster:
         self.note(f"{name} is put back from an older copy")
         self.disks[name] = copy
         self._record_disk_restore(name)
-
-    # The names in earlier releases.
-    copied = copy_disk
-    put_back = restore_disk
 
     def _record_disk_restore(self, name: str) -> None:
         """Record that `name` has lost everything it wrote after the copy was made."""

@@ -345,22 +345,6 @@ class Invariants:
         """Whether the entry `index` of `term` is known to be committed."""
         return index == 1 or (index <= self.commit_index and self._committed_at(index).term == term)
 
-    # The names in earlier releases.
-    applied = check_digest
-    committed_up_to = record_commit
-    follows = is_authoritative
-    forget = record_disk_loss
-    forgets = record_disk_restore
-    leader_log = check_leader_completeness
-    leads = record_leader
-    logged = check_log_matching
-    moved = check_monotonic
-    one_change = check_single_change
-    recovered = check_recovery
-    same_committed = check_committed_entries
-    starts = record_start
-    votes = record_vote
-
 
 class NodeMonitor:
     """Inspects one simulated process after every step, and reports its changes to `Invariants`.

@@ -16,7 +16,7 @@ from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode, printable
 from kvcli.parsing.prefixes import ALL_KEYS, PrefixOption, key_and_prefix, range_arguments
-from kvstore.errors import Forbidden, KvError, LocalError, NotFound, PreconditionFailed, RouteNotFound, TooLarge
+from kvstore.errors import Forbidden, KvError, LocalError, NotFound, PreconditionFailed, TooLarge
 from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
@@ -119,8 +119,8 @@ def _delete_string(
     key: bytes, level: "LevelName", if_revision: int | None, idempotency_key: str | None, missing_ok: bool
 ) -> int:
     # If there is no such string, the key's type is looked up. That only improves the error message, so it may fail.
-    # With --missing-ok it decides the exit code, so it may fail only for lack of a permission, or on an old node.
-    tolerated = (Forbidden, RouteNotFound) if missing_ok else (KvError, LocalError)
+    # With --missing-ok it decides the exit code, so it may fail only for lack of a permission.
+    tolerated = (Forbidden,) if missing_ok else (KvError, LocalError)
 
     async def remove(client: "AsyncClient", name: str | None) -> "WriteResult | None":
         try:
@@ -206,7 +206,7 @@ async def _refuse_other_types(client: "AsyncClient", selection: _Selection) -> N
         return
     try:
         counts = await client.count_keys(**selection.bounds)
-    except (Forbidden, RouteNotFound):  # the user may delete but not read, or the node is too old to count
+    except Forbidden:  # the user may delete but not read
         return
 
     if others := other_types(counts):

@@ -122,7 +122,7 @@ async def gather(options: Settings) -> "Evidence":
             level = int(cluster_settings["feature_level"])
             bounds = {name: int(row["value"]) for name, row in cluster_settings["settings"].items()}
         except (KvError, LocalError, KeyError, TypeError, ValueError):
-            bounds = {}  # an older node, or no quorum: use the defaults
+            bounds = {}  # no quorum: use the defaults
 
     remedies = {
         scrape.endpoint: remedy_for(scrape.view, scrape.endpoint)

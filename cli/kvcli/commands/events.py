@@ -258,7 +258,6 @@ def webhook() -> None:
 @click.option("--after", metavar="ID|TIME", help=f"{_AFTER} 0: from the beginning. [default: now]")
 @click.option("--structured/--binary", help="Send attributes and data as one JSON object, or attributes as headers.")
 @click.option("--secret-file", metavar="FILE", help="Sign requests with this file's first line; - for standard input.")
-@click.option("--secret", default="", hidden=True)  # deprecated: other users can see arguments
 @click.option("--tries", type=click.IntRange(1, limits.WEBHOOK_TRIES_MAX), default=limits.WEBHOOK_TRIES_DEFAULT)
 @global_options
 def add_webhook(
@@ -268,7 +267,6 @@ def add_webhook(
     after: str | None,
     structured: bool,
     secret_file: str | None,
-    secret: str,
     tries: int,
 ) -> None:
     """Deliver new events of STREAM to URL, in order. A 2xx response acknowledges an event. Otherwise it is retried with
@@ -280,7 +278,7 @@ def add_webhook(
     from kvfleet.events.webhooks import Webhook, set_webhook, validate_webhook
     from kvstore.client.events import check_retained
 
-    secret = read_secret(secret_file, "--secret-file") if secret_file else secret
+    secret = read_secret(secret_file, "--secret-file") if secret_file else ""
     hook = validate_webhook(Webhook(stream, url, structured, secret, tries))
     kept = {"structured", "tries", "timeout_s"} - given_options("structured", "tries")
     position = _after(after)

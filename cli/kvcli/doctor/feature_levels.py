@@ -38,15 +38,9 @@ def features(evidence: Evidence) -> Outcome:
 
 
 def _known_levels(evidence: Evidence) -> dict[str, int]:
-    """The highest level that each node's version knows. Versions before 0.12 report it only in their metrics."""
-    known = {
-        name: int(labels["features"])
-        for name, samples in evidence.nodes("kv_node_info").items()
-        for labels, _ in samples.rows("kv_node_info")
-        if labels.get("features", "").isdecimal()
-    }
+    """The highest level that each node's version knows."""
     members = [member for view in evidence.views.values() for member in view.members]
-    return known | {member.name: member.feature_level_known for member in members if member.feature_level_known}
+    return {member.name: member.feature_level_known for member in members if member.feature_level_known}
 
 
 def _hold(in_use: int, hold: int, holds: dict[str, int]) -> Finding:

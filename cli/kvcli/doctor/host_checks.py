@@ -93,7 +93,7 @@ def _nodes(evidence: Evidence, directory: Directory) -> list[Finding]:
             findings.append(Finding("host_differs", detail, _APPLY))
 
     if silent := sorted(directory.plan.members.keys() - evidence.nodes("kv_setting_info").keys()):
-        detail = f"the settings of {', '.join(silent)} were not compared: no metrics, or a version before 0.12"
+        detail = f"the settings of {', '.join(silent)} were not compared: no metrics"
         findings.append(Finding("unchecked", detail, "kv cluster apply --dry-run compares them", Exit.OK))
     return findings
 

@@ -1,5 +1,5 @@
-"""Checks of each node, by its metrics. A node whose metrics cannot be read, or that is too old to export one, is
-left out; if all are, the check is skipped. A finding with Exit.OK is only advice; any other is a fault.
+"""Checks of each node, by its metrics. A node whose metrics cannot be read is left out; if all are, the check is
+skipped. A finding with Exit.OK is only advice; any other is a fault.
 """
 
 import math
@@ -26,7 +26,6 @@ VOLUME_BASE_BYTES: Final = 150 << 20  # what a node needs without any data (docs
 DATA_BOUND_BYTES_MIN: Final = 4 << 20  # a quarter of it is the lowest valid history_bytes_max
 DATA_SHARE_MAX: Final = 0.2  # of a volume beyond VOLUME_BASE_BYTES; the rest is for the log and further snapshots
 SYNC_S_SLOW: Final = 0.1
-SYNC_SHARE: Final = 0.99  # the quantile of the sync durations that is judged
 LOOP_LAG_S_LONG: Final = 0.25
 CLOCK_SHARE_MAX: Final = 0.5  # a clock may be off by this share of the setting clock_drift_ms_max
 CERTIFICATE_S_SOON: Final = 14 * 86_400.0
@@ -157,17 +156,8 @@ def memory(evidence: Evidence) -> Outcome:
 
 
 def sync(evidence: Evidence) -> Outcome:
-    """The slowest of each node's last syncs. Older nodes report only a 99th percentile: of the last five minutes, or,
-    before 0.7.0, since their start.
-    """
-    slowest: dict[str, float] = {}
-    for name, samples in evidence.nodes("kv_journal_sync_seconds_bucket").items():
-        if (seconds := samples.buckets("kv_journal_sync_seconds").quantile(SYNC_SHARE)) is not None:
-            slowest[name] = seconds
-    # Each newer metric overrides the older ones, for the nodes that have it.
-    slowest |= evidence.values("kv_journal_sync_recent_p99_seconds")
-    slowest |= evidence.values("kv_journal_sync_latest_max_seconds")
-
+    """The slowest of each node's last syncs."""
+    slowest = evidence.values("kv_journal_sync_latest_max_seconds")
     findings = [
         Finding(
             "disk_slow",

@@ -60,7 +60,7 @@ class Held(Protocol):
     def lost(self) -> bool: ...
 
     @property
-    def remaining_seconds(self) -> float: ...
+    def remaining_s(self) -> float: ...
 
     async def wait_lost(self, timeout_s: float | None = None) -> bool: ...
 
@@ -150,7 +150,7 @@ async def _run(job: "_Job", command: Sequence[str], environment: Mapping[str, st
                 await asyncio.wait((ended, lost), timeout=grace_s, return_when=asyncio.FIRST_COMPLETED)
                 grace_s = 0.0  # the grace period is used up
             if held is not None and lost.done() and not ended.done():
-                grace_s = max(held.remaining_seconds, _LOST_GRACE_S)
+                grace_s = max(held.remaining_s, _LOST_GRACE_S)
                 job.terminate()
                 _message(f"{what} is lost; terminating {command[0]}")
                 return Exit.UNKNOWN
@@ -257,7 +257,7 @@ class _Job:
 
     def _continue(self) -> None:
         """Resume the group, unless the lock was lost meanwhile."""
-        if self.held is None or self.held.remaining_seconds:
+        if self.held is None or self.held.remaining_s:
             self._send(signal.SIGCONT)
 
     def on_child_signal(self) -> None:
@@ -328,8 +328,8 @@ def _terminate_with_parent() -> Callable[[], None] | None:
 
 async def _wait_until_nearly_lost(held: Held) -> None:
     """Return shortly before `held` expires, leaving time to stop the command."""
-    margin_s = min(held.remaining_seconds * _LEASE_MARGIN_SHARE, CHILD_GRACE_S_MAX)
-    while (left_s := held.remaining_seconds - margin_s) > 0:
+    margin_s = min(held.remaining_s * _LEASE_MARGIN_SHARE, CHILD_GRACE_S_MAX)
+    while (left_s := held.remaining_s - margin_s) > 0:
         await held.wait_lost(left_s)
 
 

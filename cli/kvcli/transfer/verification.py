@@ -13,7 +13,7 @@ from kvcli.transfer.records import now_ms
 from kvcli.transfer.redis_source import RedisSource, ServerState, SourceError
 from kvcli.transfer.transaction import EMPTY_SOURCE, CannotDelete
 from kvstore.client import AsyncClient, KeyInfo, LevelName
-from kvstore.errors import BadRequest, Forbidden, LocalError
+from kvstore.errors import Forbidden, LocalError
 from kvstore.model.dumps import database_of
 from kvstore.model.settings import database_bytes_max, eviction_setting_name
 
@@ -94,10 +94,9 @@ async def compare(client: AsyncClient, redis: RedisSource, failed: Set[str], pro
         return result
     try:
         result.extra = await extra_keys(client, redis, originals.keys(), reported)
-    except (Forbidden, BadRequest) as error:
+    except Forbidden as error:
         result.listing_error = error
-        reason = error if isinstance(error, Forbidden) else "that needs nodes of version 0.12"
-        result.unchecked.append(f"keys that only the copy has could not be listed: {reason}")
+        result.unchecked.append(f"keys that only the copy has could not be listed: {error}")
     return result
 
 

@@ -240,7 +240,7 @@ class ClusterCalls(Calls):
         document = decode_json((await self._send(request, timeout_s)).body, read=True)
 
         queues = JobQueues(document["queues"])
-        queues.truncated = document.get("truncated", False)  # older nodes do not send it
+        queues.truncated = document["truncated"]
         return queues
 
     async def change_setting(self, name: str, value: int, *, timeout_s: Duration | None = None) -> dict[str, Any]:

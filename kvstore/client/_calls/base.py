@@ -206,7 +206,7 @@ class Calls(HasDefaultLevel):
             raise
 
     async def _administer(self, request: Request, timeout_s: Duration | None) -> Reply:
-        """Like `_write`, for a route whose names older clusters ignore (rule 10 of the retry loop)."""
+        """Like `_write`, but it also works while there is no room for sessions (rule 10 of the retry loop)."""
         self._reopen_if_forked()
         naming = Naming.SESSION_IF_POSSIBLE if self._use_sessions else Naming.NONE
         try:

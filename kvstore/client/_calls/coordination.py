@@ -132,7 +132,6 @@ class TransactionCalls(Calls):
         start: int | None = None,
         previous: bool = False,
         reconnect_timeout_s: Duration | None = None,
-        patience_s: Duration | None = None,
         timeout_s: Duration | None = None,
     ) -> AsyncWatch:
         """Every change of `key`, or of all keys with `prefix`, once and in order, also when nodes fail:
@@ -141,7 +140,7 @@ class TransactionCalls(Calls):
 
         `start`: the first revision; by default the watch starts when it connects. `previous`: events also carry the
         record before the change. It connects within `timeout_s`, or raises as a read does. Later it reconnects for
-        ever, or for `reconnect_timeout_s` (older name: `patience_s`).
+        ever, or for `reconnect_timeout_s`.
 
         Iteration raises Compacted, with the `revision` at which a new watch can start, if the history is too short.
         """
@@ -156,18 +155,16 @@ class TransactionCalls(Calls):
         if start is not None and not 0 < start <= limits.REVISION_MAX:
             raise InvalidArgument(f"'start' must be a revision above 0, not {start}", read=True)
 
-        reconnect_s = patience_s if reconnect_timeout_s is None else reconnect_timeout_s
         self._reopen_if_forked()
         watch = AsyncWatch(
             self._failover,
-            self._transport,
             self._pacing,
             key=key,
             prefix=prefix,
             start=start,
             previous=previous,
             timeout_s=self._timeout(timeout_s),
-            patience_s=optional_seconds("reconnect_timeout_s", reconnect_s),
+            reconnect_timeout_s=optional_seconds("reconnect_timeout_s", reconnect_timeout_s),
         )
         self._watches.add(watch)
         return watch
@@ -181,13 +178,11 @@ class LeaseCalls(Calls):
         self._contenders = LocalContenders()
         super()._open()
 
-    async def grant(
-        self, ttl_seconds: Duration | None = None, *, ttl: Duration | None = None, timeout_s: Duration | None = None
-    ) -> int:
-        """Grants a lease and returns its id. It expires with its keys after `ttl` (older name: `ttl_seconds`) unless
-        it is kept alive; `lease` gives one that keeps itself alive.
+    async def grant(self, ttl: Duration, *, timeout_s: Duration | None = None) -> int:
+        """Grants a lease and returns its id. It expires with its keys after `ttl` unless it is kept alive; `lease`
+        gives one that keeps itself alive.
         """
-        body = json.dumps({"ttl_seconds": lifetime(ttl, ttl_seconds)}).encode()
+        body = json.dumps({"ttl_seconds": lifetime(ttl)}).encode()
         request = Request("POST", "/v1/leases", "", JSON_BODY, body, write=True)
         reply = await self._write(request, "quorum", idempotency_key=None, timeout_s=timeout_s)
         lease_id, _ = parse_granted(reply.body)
@@ -221,24 +216,21 @@ class LeaseCalls(Calls):
         request = Request("GET", "/v1/leases", "", JSON, body=None, write=False)
         return parse_leases((await self._send(request, timeout_s)).body)
 
-    def lease(
-        self, ttl_seconds: Duration = 30.0, *, ttl: Duration | None = None, timeout_s: Duration | None = None
-    ) -> AsyncLease:
+    def lease(self, ttl: Duration = 30.0, *, timeout_s: Duration | None = None) -> AsyncLease:
         """A lease that is kept alive while its block runs, and revoked with its keys at the end:
         `async with client.lease(ttl=30) as lease: await client.put("k", "v", lease=lease)`.
 
-        `ttl` (older name: `ttl_seconds`): how long it outlives this process. The end of the block raises LeaseLost if
-        the lease was lost meanwhile.
+        `ttl`: how long it outlives this process. The end of the block raises LeaseLost if the lease was lost
+        meanwhile.
         """
         self._reopen_if_forked()
-        return AsyncLease(self, lifetime(ttl, ttl_seconds), self._timeout(timeout_s), self._pacing, self._leases)
+        return AsyncLease(self, lifetime(ttl), self._timeout(timeout_s), self._pacing, self._leases)
 
     def lock(
         self,
         name: Data,
-        ttl_seconds: Duration = 10.0,
+        ttl: Duration = 10.0,
         *,
-        ttl: Duration | None = None,
         wait_s: Duration | None = None,
         once: str | date | None = None,
         value: Data = b"",
@@ -247,8 +239,8 @@ class LeaseCalls(Calls):
         """A lock across processes, granted in order of arrival: `async with client.lock("name") as lock: ...`.
 
         `wait_s`: how long to wait for other holders before LockTimeout is raised; 0 takes the lock only if it is free,
-        None waits for ever. `ttl` (older name: `ttl_seconds`): a holder that is silent for so long loses the lock.
-        `value` is shown to others as the holder.
+        None waits for ever. `ttl`: a holder that is silent for so long loses the lock. `value` is shown to others as
+        the holder.
 
         `once`: a label of this run, such as today's date. When the block ends without an exception, the key
         `NAME.done/LABEL` is written, and every later block with this label raises AlreadyDone instead of running.
@@ -264,7 +256,7 @@ class LeaseCalls(Calls):
             cast(LockClient, self),
             as_bytes("name", name),
             as_bytes("value", value),
-            lifetime(ttl, ttl_seconds),
+            lifetime(ttl),
             self._timeout(timeout_s),
             wait_s=optional_seconds("wait_s", wait_s),
             once=maybe_bytes("label 'once'", label),
@@ -274,23 +266,22 @@ class LeaseCalls(Calls):
         self,
         name: Data,
         value: Data = b"",
-        ttl_seconds: Duration = 10.0,
+        ttl: Duration = 10.0,
         *,
-        ttl: Duration | None = None,
         wait_s: Duration | None = None,
         timeout_s: Duration | None = None,
     ) -> AsyncElection:
         """A leader election: `async with client.elect("name", "me") as leadership: ...` waits until this candidate
         leads, runs the block, and resigns. `leader()` and `observe()` report the leader without campaigning.
 
-        `value` identifies the candidate. `ttl` (older name: `ttl_seconds`): a leader that is silent for so long is
-        replaced. `wait_s`: how long to campaign before LockTimeout is raised; None for ever.
+        `value` identifies the candidate. `ttl`: a leader that is silent for so long is replaced. `wait_s`: how long to
+        campaign before LockTimeout is raised; None for ever.
         """
         return AsyncElection(
             cast(LockClient, self),
             as_bytes("name", name),
             as_bytes("value", value),
-            lifetime(ttl, ttl_seconds),
+            lifetime(ttl),
             self._timeout(timeout_s),
             wait_s=optional_seconds("wait_s", wait_s),
         )

@@ -15,9 +15,7 @@ def name_key(error: KvError, key: Data, *, if_revision: int | None = None, if_ab
     if not isinstance(error, (NotFound, PreconditionFailed)):
         return
     revision = 0 if isinstance(error, NotFound) else error.revision
-    if revision is None:  # nodes up to 0.14.0 have it only in the text
-        fact = f"does not meet the condition: {error.detail}"
-    elif revision:
+    if revision:
         fact = f"already exists (revision {revision})" if if_absent else f"is at revision {revision}"
         fact += "" if if_revision is None else f", not {if_revision}"
     else:

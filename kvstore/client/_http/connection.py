@@ -15,7 +15,6 @@ response is woken at the last, and the reader of a stream at the second.
 
 import asyncio
 import math
-import re
 import socket
 import ssl
 import struct
@@ -32,8 +31,6 @@ from kvstore.client._http.reasons import os_reason, tls_reason
 from kvstore.client._http.trace_context import with_trace_context
 from kvstore.tls.reasons import is_rejection
 
-# A node older than 0.16 sends no KV-Node. The ids that it gives to requests begin with a stem that identifies it.
-_REQUEST_ID: Final = re.compile(r"([0-9a-f]{12})-[0-9a-f]+")
 _NO_LINGER: Final = struct.pack("ii", 1, 0)  # SO_LINGER on, for 0 seconds: closing then resets the connection
 
 
@@ -159,10 +156,7 @@ class Connection(asyncio.Protocol):
     @property
     def node(self) -> str:
         """Identifies the process that sent the last response; empty if that is unknown."""
-        if node := self.headers.get("KV-Node"):
-            return node
-        match = _REQUEST_ID.fullmatch(self.headers.get("X-Request-Id") or "")
-        return match[1] if match else ""
+        return self.headers.get("KV-Node") or ""
 
     def reply(self) -> Reply:
         """The complete response."""

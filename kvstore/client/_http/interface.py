@@ -105,7 +105,7 @@ class Reply(NamedTuple):
 
 
 def node_name(headers: Mapping[str, str]) -> str:
-    """The name of the node that sent a response; empty if it is older than 0.16, or the response is a proxy's."""
+    """The name of the node that sent a response; empty if the response is a proxy's."""
     return headers.get("KV-Node", "").partition(";")[0]
 
 

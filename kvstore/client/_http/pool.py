@@ -25,7 +25,6 @@ delay of its hedge. A *probe* is a GET of /livez.
 """
 
 import asyncio
-import contextvars
 import logging
 import math
 import ssl
@@ -356,9 +355,7 @@ class HttpTransport:
         interval_s = max(limits.CLIENT_PROBE_S_MIN - _TIMER_SLACK_S, _SEARCH_BACKOFF * overdue_s)
         if since_search_s >= interval_s:
             contact.searched_at = now
-            # A node of an older release is identified by the request ids that it generates. The search runs in an empty
-            # context, so that it does not send the caller's request id, which the node would use instead.
-            contextvars.Context().run(self._probes.start, self._search(connection))
+            self._probes.start(self._search(connection))
 
     async def _search(self, overdue: Connection) -> None:
         """Probes one new connection. If that leads to another node, overdue requests get copies (rule 10)."""

@@ -153,7 +153,7 @@ def _responder(view: ClusterView) -> _Member | None:
 
 
 def _can_serve(view: ClusterView) -> bool:
-    """Whether the responding node can serve. One that is too old to say is judged by whether it has a leader."""
+    """Whether the responding node can serve."""
     reports_unready = any(member.name == view.node and member.ready is False for member in view.members)
     return view.leader is not None and not reports_unready
 

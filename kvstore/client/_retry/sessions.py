@@ -34,8 +34,7 @@ _IDLE_S_MAX: Final = 50.0
 class Session:
     """The sequences of one session, for one event loop."""
 
-    def __init__(self, number: int, opened_at: float = 0.0, feature_level: int = 0) -> None:
-        self.feature_level = feature_level  # of the cluster; 0 if the node is too old to report it
+    def __init__(self, number: int, opened_at: float = 0.0) -> None:
         self.number = number
         self.used_at = opened_at  # when the cluster last confirmed that it exists
         self.floor = 1
@@ -157,6 +156,5 @@ class Sessions:
     async def _open(self, attempt: Attempt) -> None:
         reply = await attempt.send(_OPEN)
         number = parse_session(reply.body)
-        level = reply.headers.get("KV-Feature-Level", "")
         if self._session is None:  # an opening at another endpoint may have been faster
-            self._session = Session(number, self._now(), int(level) if level.isdecimal() else 0)
+            self._session = Session(number, self._now())

@@ -85,9 +85,6 @@ async def write_through_log(writer: Writer, op: Op, level: Level, timeout_s: flo
     return new_tuple(Written, (result, acks.required, acks.acked))
 
 
-write_one = write_through_log  # its name up to 0.14.0
-
-
 def write_answer(op: AnyPut | Delete, level: Level, result: SubmitResult, acks: Acks) -> WriteAnswer | KvError:
     """The result of a put or a delete, as a client sees it."""
     if isinstance(result, KvError):

@@ -68,7 +68,8 @@ class Topic(NamedTuple):
 
 def by_channel(channel: bytes) -> Topic:
     """The topic of a channel with a RESERVED prefix. Raises CommandError."""
-    messages = _messages([b"message"], channel, matches=lambda candidate: candidate == channel)
+    _refuse_stored_name(channel)
+    messages = _messages([b"message"], matches=lambda candidate: candidate == channel)
     for database in _DATABASES:
         prefix = database_prefix(database)
         if channel.startswith(_KEYSPACE[database]) and (key := prefix + channel.removeprefix(_KEYSPACE[database])):
@@ -87,6 +88,7 @@ def by_pattern(pattern: bytes) -> Topic | None:
     if len(pattern) > len(_KEYSPACE[0]) + limits.REDIS_PATTERN_BYTES_MAX:
         raise too_large(f"a pattern may have at most {limits.REDIS_PATTERN_BYTES_MAX:,} bytes")
     glob = Glob(pattern)
+    _refuse_stored_name(glob.prefix)
     may_match_reserved = any(map(glob.may_extend, RESERVED))
     databases = _DATABASES if may_match_reserved else ()
 
@@ -103,11 +105,17 @@ def by_pattern(pattern: bytes) -> Topic | None:
             expired.append(prefix)
 
     if changed or expired:
-        messages = _messages([b"pmessage", pattern], glob.prefix, glob.matches) if changed else None
+        messages = _messages([b"pmessage", pattern], glob.matches) if changed else None
         return Topic(_common_prefix(changed + expired), prefix=True, messages=messages, has_expired=bool(expired))
     if glob.prefix.startswith(RESERVED):
         raise _unknown_channel_error(pattern)
     return None
+
+
+def _refuse_stored_name(channel: bytes) -> None:
+    """Raises CommandError if `channel` names a key of another database as one of database 0: nothing would arrive."""
+    if channel.startswith(_KEYSPACE[0]) and database_of(channel.removeprefix(_KEYSPACE[0])):
+        raise _unknown_channel_error(channel)
 
 
 def _common_prefix(prefixes: list[bytes]) -> bytes:
@@ -120,13 +128,11 @@ def _common_prefix(prefixes: list[bytes]) -> bytes:
     return first
 
 
-def _messages(head: list[bytes], literal: bytes, matches: Callable[[bytes], bool]) -> Messages:
-    """The messages of a subscription whose channels all begin with `literal`."""
-    # Before 0.12.0, the keys of other databases could be selected only by their stored names, in database 0.
-    uses_stored_names = literal.startswith(_KEYSPACE[0] + b"__db")
+def _messages(head: list[bytes], matches: Callable[[bytes], bool]) -> Messages:
+    """The messages of a subscription to the channels that `matches` accepts."""
 
     def messages(change: Change, is_expiry: bool) -> list[Push]:
-        database = 0 if uses_stored_names else database_of(change.key)
+        database = database_of(change.key)
         key = change.key.removeprefix(database_prefix(database))
         if change.record is None and is_expiry:  # the state machine publishes to the event's channel
             notifications = [(_KEYSPACE[database] + key, _EXPIRED)]

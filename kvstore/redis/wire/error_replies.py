@@ -138,10 +138,7 @@ MEANINGS: Final = {
     "NOSCRIPT": "this node does not have the script: send it with `EVAL` or `SCRIPT LOAD`",
     "EXECABORT": "`EXEC` of a transaction in which a command was refused; nothing was applied",
     "NOPROTO": "`HELLO` with another protocol than 2 or 3",
-    "LAGGED": "sent to a slow subscriber before 0.15; later nodes just close the connection",
     LOADING: "precedes a [transient error](redis.md#errors); nothing was applied",
-    "SHUTTINGDOWN": "sent by a stopping node before 0.11, which did not execute the command; later ones just close "
-    "the connection",
 }
 
 # The error class for each prefix: the first in PREFIXES that has it, or one named here.
@@ -155,8 +152,6 @@ _CLASS_BY_PREFIX: Final[dict[str, type[KvError]]] = {
     "NOSCRIPT": BadRequest,
     "EXECABORT": BadRequest,
     "NOPROTO": BadRequest,
-    "LAGGED": Overloaded,
-    "SHUTTINGDOWN": NoLeader,
     LOADING: NoLeader,
 }
 

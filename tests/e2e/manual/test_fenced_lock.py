@@ -27,7 +27,7 @@ endpoints, goal, every = sys.argv[1].split(","), int(sys.argv[2]), int(sys.argv[
 turn = 0
 with Client(endpoints, timeout_s=30) as client:
     while True:
-        lock = client.lock("counter-lock", ttl_seconds=1)
+        lock = client.lock("counter-lock", ttl=1)
         try:
             with lock:
                 count = int(client.get_value(b"counter") or b"0")

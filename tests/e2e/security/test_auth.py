@@ -70,7 +70,7 @@ def test_auth_is_enabled_used_and_disabled(
                 app.put(b"app/2", node.name.encode())
                 with pytest.raises(Forbidden, match="read is not allowed on the key 'other/1'"):
                     app.get(b"other/1")
-                with app.lease(ttl_seconds=60), app.lock("app/lock"):
+                with app.lease(ttl=60), app.lock("app/lock"):
                     pass
 
         # The token outlives every process; the leader's successor knows it.

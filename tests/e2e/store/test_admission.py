@@ -33,7 +33,7 @@ PATIENCE_S = 240.0
 # An idle node's memory, plus its log in memory and the copies in its queues.
 RSS_BYTES_MAX = (
     (256 << 20)
-    + limits.HTTP_BODIES_BYTES_MAX
+    + limits.BUFFER_BYTES_MAX // 2
     + 2 * limits.PROPOSALS_PENDING_BYTES_MAX
     + 2 * limits.PEER_BUFFER_BYTES_MAX
 )

@@ -100,10 +100,10 @@ def test_blocking_client_supports_transactions_history_and_leases(steady_cluster
 def test_blocking_client_supports_locks_and_elections(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(1)
     with Client(cluster.topology.endpoints, timeout_s=PATIENCE_S) as client:
-        with client.lock("l", ttl_seconds=30) as lock:
+        with client.lock("l", ttl=30) as lock:
             assert not lock.lost
             assert client.txn([lock.guard], [Put(b"guarded", b"%d" % lock.token)]).succeeded
-            waiting = client.lock("l", ttl_seconds=30)
+            waiting = client.lock("l", ttl=30)
             with pytest.raises(TimeoutError):
                 waiting.acquire(wait_s=0.1)
             guard = lock.guard
@@ -119,7 +119,7 @@ def test_blocking_client_supports_locks_and_elections(kv_cluster: ClusterFactory
         assert next(observed) is None
         assert client.leases() == []
 
-        lease = client.lease(ttl_seconds=TTL_S)
+        lease = client.lease(ttl=TTL_S)
         lease.begin()
         client.revoke(lease.id)
         assert lease.wait_lost(PATIENCE_S)
@@ -153,7 +153,7 @@ async def test_a_watch_a_lease_and_a_lock_outlive_leaders(kv_cluster: ClusterFac
         await watching.wait()
 
         revisions = []
-        async with client.lease(ttl_seconds=TTL_S) as lease, client.lock("busy", ttl_seconds=TTL_S) as lock:
+        async with client.lease(ttl=TTL_S) as lease, client.lock("busy", ttl=TTL_S) as lock:
             outlived = asyncio.create_task(asyncio.sleep(TTL_S))
             await client.put(b"leased", b"v", lease=lease.id)
             for iteration in range(2):
@@ -233,11 +233,11 @@ async def test_lock_is_granted_in_order_and_skips_dead_waiters(kv_cluster: Clust
     tokens: list[int] = []
     async with AsyncClient(endpoints, timeout_s=PATIENCE_S) as client:
         dying = AsyncClient(endpoints, timeout_s=PATIENCE_S)
-        dead = dying.lock("queue", ttl_seconds=4)
+        dead = dying.lock("queue", ttl=4)
         await dead.acquire()
 
         async def contend(number: int) -> None:
-            async with client.lock("queue", ttl_seconds=30) as lock:
+            async with client.lock("queue", ttl=30) as lock:
                 order.append(number)
                 tokens.append(lock.token)
 
@@ -266,7 +266,7 @@ async def test_lock_is_granted_in_order_and_skips_dead_waiters(kv_cluster: Clust
 async def test_client_reports_its_lease_lost_in_time_without_a_majority(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(3)
     async with AsyncClient(cluster.topology.endpoints, timeout_s=PATIENCE_S) as client:
-        lock = client.lock("l", ttl_seconds=4)
+        lock = client.lock("l", ttl=4)
         await lock.acquire()
 
         for name in ("n1", "n2"):

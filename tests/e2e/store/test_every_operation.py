@@ -287,7 +287,7 @@ def test_every_method_of_the_blocking_client_works(steady_cluster: ClusterFactor
         assert client.keep_alive([lease]).gone == []
         assert client.lease_status(lease).keys == []
         assert client.revoke(lease) == 0
-        with client.lease(ttl_seconds=30), client.lock("l"), client.elect("e", b"me"):
+        with client.lease(ttl=30), client.lock("l"), client.elect("e", b"me"):
             pass
 
         receipt = client.put(b"d", b"4", level="one").receipt
@@ -380,7 +380,7 @@ async def test_every_method_of_the_async_client_works(steady_cluster: ClusterFac
         assert (await client.keep_alive([lease])).gone == []
         assert (await client.lease_status(lease)).keys == []
         assert await client.revoke(lease) == 0
-        async with client.lease(ttl_seconds=30), client.lock("l"), client.elect("e", b"me"):
+        async with client.lease(ttl=30), client.lock("l"), client.elect("e", b"me"):
             pass
 
         receipt = (await client.put(b"d", b"4", level="one")).receipt

@@ -148,7 +148,7 @@ async def test_losing_the_lock_ends_the_command_and_its_descendants(
 async def test_command_ends_before_the_lease_can_expire() -> None:
     held = FakeHeldLock(10.0, passing=True)
     assert await run("sleep", "600", held=held) == 5
-    assert held.remaining_seconds == pytest.approx(2.0)
+    assert held.remaining_s == pytest.approx(2.0)
 
 
 RUNNER_PROGRAM = """

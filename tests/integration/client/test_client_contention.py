@@ -58,7 +58,7 @@ async def test_long_polls_leave_connections_for_short_requests(
 async def test_keepalives_bypass_a_full_pool_and_share_requests(kv_store: InProcessStore) -> None:
     transport = RecordingTransport()
     async with kv_store.async_client(timeout_s=PATIENCE_S, transport=transport) as client:
-        ids = [await client.grant(ttl_seconds=600) for _ in range(5)]
+        ids = [await client.grant(ttl=600) for _ in range(5)]
         await client.revoke(ids[2])
         free = transport._free
         transport._free = asyncio.Semaphore(0)  # as if every connection were in use
@@ -124,8 +124,8 @@ async def test_anyio_cancellation_releases_holder_waiter_and_lease(
     with anyio.CancelScope() as scope:
         async with (
             kv_store.async_client(timeout_s=PATIENCE_S) as own,
-            own.lease(ttl_seconds=600),
-            own.lock("l", ttl_seconds=600) as held,
+            own.lease(ttl=600),
+            own.lock("l", ttl=600) as held,
         ):
 
             async def cancel_when_queued() -> None:
@@ -134,7 +134,7 @@ async def test_anyio_cancellation_releases_holder_waiter_and_lease(
                 scope.cancel()
 
             cancelling = asyncio.create_task(cancel_when_queued())
-            await own.lock("l", ttl_seconds=600).acquire()
+            await own.lock("l", ttl=600).acquire()
 
     await cancelling
     assert scope.cancelled_caught
@@ -157,7 +157,7 @@ def test_interrupted_blocking_caller_leaves_no_lock(
         raise KeyboardInterrupt
 
     def use_lock() -> None:
-        lock = client.lock("l", ttl_seconds=600)
+        lock = client.lock("l", ttl=600)
         if moment == "after the acquisition":
             monkeypatch.setattr(Latch, "wait", interrupt)
         with lock:
@@ -184,13 +184,13 @@ def test_release_without_delete_permission_names_the_permission(
 
     with (
         pytest.raises(Forbidden, match="'app/a' was not deleted.* 600 s.*'delete'"),
-        app.lock("app/a", ttl_seconds=600),
+        app.lock("app/a", ttl=600),
     ):
         pass
-    with pytest.raises(KeyError), app.lock("app/b", ttl_seconds=600):
+    with pytest.raises(KeyError), app.lock("app/b", ttl=600):
         raise KeyError  # is not hidden
 
-    with app.lease(ttl_seconds=600) as lease:
+    with app.lease(ttl=600) as lease:
         app.put("app/c", "", lease=lease)
     assert ["'delete'" in record.message for record in caplog.records] == [True, True]
 
@@ -246,7 +246,7 @@ async def test_slow_node_that_answers_probes_keeps_its_request(monkeypatch: pyte
 
 def test_refused_second_entry_leaves_a_blocking_lease_held(kv_store: InProcessStore) -> None:
     client = kv_store.client(timeout_s=PATIENCE_S)
-    with client.lease(ttl_seconds=600) as lease:
+    with client.lease(ttl=600) as lease:
         with pytest.raises(RuntimeError), lease:
             pass
         assert client.leases() == [lease.id]

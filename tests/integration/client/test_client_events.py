@@ -39,7 +39,7 @@ async def test_events_are_read_in_order_from_a_position_or_time(client: AsyncCli
     assert [event.id for event in found] == ids
     assert found[0].fields == {"n": b"0", "raw": b"\xff"}
     assert event_numbers(await client.events("orders/eu", after=ids[1], limit=1)) == ["2"]
-    assert event_numbers(await client.events("orders/eu", after=ids[3], reverse=True)) == ["2", "1", "0"]
+    assert event_numbers(await client.events("orders/eu", before=ids[3], reverse=True)) == ["2", "1", "0"]
 
     first_event_ms = int(ids[0].split("-")[0])
     before_first = datetime.fromtimestamp(first_event_ms / 1_000 - 1, UTC)
@@ -189,6 +189,6 @@ def test_events_between_two_positions_in_both_directions(kv_store):
     assert ids(before=datetime.fromtimestamp(1, UTC)) == [a, b, c]
     assert ids(after=a, before=d) == [b, c]
     assert ids(after=a, before=d, reverse=True) == [c, b]
-    assert ids(before=d, reverse=True, limit=2) == ids(after=d, reverse=True, limit=2) == [c, b]
+    assert ids(before=d, reverse=True, limit=2) == [c, b]
     with pytest.raises(ValueError, match="'before' must be"):
         ids(before="yesterday")

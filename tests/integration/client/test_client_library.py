@@ -170,7 +170,7 @@ async def test_run_once_lock_repeats_its_work_until_it_succeeds(kv: AsyncClient)
     runs = []
 
     async def run(label, *, fails=False) -> None:
-        async with kv.lock("nightly", ttl_seconds=600, once=label):
+        async with kv.lock("nightly", ttl=600, once=label):
             runs.append(label)
             if fails:
                 raise OSError

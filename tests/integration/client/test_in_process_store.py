@@ -102,7 +102,7 @@ def test_next_write_fails_with_the_chosen_outcome(
 
 def test_requests_that_write_nothing_leave_the_failure_for_a_write(kv_store: InProcessStore, client: Client) -> None:
     client.add_group("orders", "billing")
-    lease = client.grant(ttl_seconds=600)
+    lease = client.grant(ttl=600)
     kv_store.fail_next_write()
 
     assert client.consume("orders", "billing", "idle", idle_s=60, wait_s=0.01) == []
@@ -165,7 +165,7 @@ def test_clear_leaves_nothing_and_keeps_clients_working(kv_store: InProcessStore
     with redis.Redis.from_url(kv_store.redis_url, db=3) as other:
         other.rpush("list", "a")
         client.batch([Put(f"k{number}", "") for number in range(1_500)])
-        client.put("fleet/leased", "", lease=client.grant(ttl_seconds=600))
+        client.put("fleet/leased", "", lease=client.grant(ttl=600))
         client.publish("k1", {"a": "b"})
         mirror = client.mirror("k1")
         kv_store.fail_next_write()

@@ -108,9 +108,9 @@ async def test_lock_object_is_reusable_and_excludes_its_other_users(client: Asyn
     tokens = []
     for _ in range(2):
         async with shared:
-            assert 0 < shared.remaining_seconds <= 10
+            assert 0 < shared.remaining_s <= 10
             tokens.append(shared.token)
-        assert shared.remaining_seconds == 0
+        assert shared.remaining_s == 0
 
     async with shared:
         tokens.append(shared.token)
@@ -177,12 +177,12 @@ async def test_cancelled_waiter_leaves_the_lock_object_usable(client: AsyncClien
 
 
 async def test_lease_is_not_reentrant_but_is_reusable(client: AsyncClient) -> None:
-    lease = client.lease(ttl_seconds=30)
+    lease = client.lease(ttl=30)
     async with lease:
         first = lease.id
         with pytest.raises(RuntimeError, match="held already"):
             await lease.begin()
-        assert 0 < lease.remaining_seconds <= 30
+        assert 0 < lease.remaining_s <= 30
 
     async with lease:
         assert await client.leases() == [lease.id]
@@ -194,13 +194,13 @@ async def test_lease_is_lost_after_a_long_machine_suspend(endpoint: str) -> None
     slept_s = 0.0
     pacing = Pacing(lambda: SystemClock().monotonic() + slept_s)
     async with AsyncClient([endpoint], timeout_s=PATIENCE_S, pacing=pacing) as client:
-        lock = client.lock("l", ttl_seconds=60)
+        lock = client.lock("l", ttl=60)
         await lock.acquire()
         assert not lock.lost
 
         slept_s = 61.0
         assert lock.lost  # at once, though the event loop has seen no time pass
-        assert lock.remaining_seconds == 0
+        assert lock.remaining_s == 0
         with pytest.raises(LeaseLost, match="could not be kept alive for 60 s"):
             lock.check()
         assert await lock.wait_lost(PATIENCE_S)
@@ -216,7 +216,7 @@ class FakeLeaseClient:
         self.pacing = pacing
         self.keepalive_times: list[float] = []
 
-    async def grant(self, ttl_seconds: float, *, timeout_s: float | None = None) -> int:
+    async def grant(self, ttl: float, *, timeout_s: float | None = None) -> int:
         return 7
 
     async def revoke(self, lease_id: int, *, timeout_s: float | None = None) -> int:
@@ -238,7 +238,7 @@ async def test_keepalives_use_the_same_clock_as_expiry() -> None:
         now_s = max(now_s, before + seconds)
 
     cluster = FakeLeaseClient(Pacing(lambda: now_s, sleep))
-    async with AsyncLease(cluster, ttl_seconds=30, timeout_s=5, pacing=cluster.pacing) as lease:
+    async with AsyncLease(cluster, ttl=30, timeout_s=5, pacing=cluster.pacing) as lease:
         while now_s < 95:
             await asyncio.sleep(0)
         assert not lease.lost

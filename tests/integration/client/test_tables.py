@@ -204,7 +204,7 @@ async def test_scan_and_cache_skip_locks_but_not_rows_with_similar_names(client,
 
 
 async def test_each_way_to_write_a_row_attaches_its_lease(client: AsyncClient, table: Table[Resource]) -> None:
-    lease = await client.grant(ttl_seconds=600)
+    lease = await client.grant(ttl=600)
     await table.insert("a", Resource("a"), lease=lease)
     await table.put("b", Resource("b"), lease=lease)
     await client.txn(then=table.step("c", Resource("c"), lease=lease))

@@ -85,7 +85,7 @@ async def test_kv_lock_and_the_lock_service_exclude_each_other(endpoints: tuple[
 @pytest.mark.parametrize("loss", ["lease revoked", "key deleted", "key created again"])
 async def test_waiter_that_lost_its_place_does_not_get_the_lock(endpoints: tuple[AsyncClient, str], loss: str) -> None:
     client, etcd_address = endpoints
-    lease = await client.grant(ttl_seconds=60)
+    lease = await client.grant(ttl=60)
     request = lock_pb2.LockRequest(name=b"job", lease=lease + LEASES_FROM)
     key = f"job/{request.lease:x}"
 
@@ -229,7 +229,7 @@ async def test_repeated_campaign_keeps_its_place_and_repeated_unlock_succeeds(
     client, etcd_address = endpoints
     async with channel(etcd_address) as connection:
         stub = Stub(connection)
-        request = CampaignRequest(name=b"job", lease=await client.grant(ttl_seconds=600) + LEASES_FROM)
+        request = CampaignRequest(name=b"job", lease=await client.grant(ttl=600) + LEASES_FROM)
         first, repeated = [(await stub.Campaign(request)).leader for _ in range(2)]
         assert first == repeated
 

@@ -67,7 +67,6 @@ def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (OK, "ok", None),
         (b"-NOQUORUM x\r\n", "fail", "no_quorum"),
-        (b"-SHUTTINGDOWN x\r\n", "fail", "no_leader"),
         (b"-UNKNOWNOUTCOME x\r\n", "info", "timeout"),
         (b"-WHATEVER x\r\n", "info", "internal"),
         (None, "info", "ConnectionLost"),

@@ -111,7 +111,6 @@ async def test_subscriptions_end_with_their_connection(node: RedisFixture) -> No
         ("PSUBSCRIBE", "__keyspace@1?__:*", b"__keyspace@12__:k", b"set"),
         ("PSUBSCRIBE", "__keyevent@*", b"__keyevent@1__:set", b"first"),
         ("SUBSCRIBE", "__keyevent@0__:set", b"__keyevent@0__:set", b"last"),
-        ("PSUBSCRIBE", "__keyspace@0__:__db12__:*", b"__keyspace@0__:__db12__:k", b"set"),
     ],
 )
 async def test_each_database_has_its_own_channels(node, command, name, channel, message):
@@ -123,6 +122,12 @@ async def test_each_database_has_its_own_channels(node, command, name, channel, 
         await writer.call("SELECT", database)
         await writer.call("SET", key, 1)
     assert (await subscriber.read())[-2:] == [channel, message]
+
+
+@pytest.mark.parametrize(("command", "key"), [("SUBSCRIBE", "k"), ("PSUBSCRIBE", "*")])
+async def test_key_of_another_database_has_no_channel_in_database_0(node, command, key):
+    conn = await node.connect()
+    assert "is not a keyspace channel" in str(await conn.call(command, f"__keyspace@0__:__db12__:{key}"))
 
 
 async def test_expiry_is_reported_although_its_entry_writes_the_key_again(node: RedisFixture) -> None:

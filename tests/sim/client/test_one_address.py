@@ -86,7 +86,7 @@ async def test_consume_without_a_wait_succeeds_if_all_nodes_are_slow(endpoint, w
     assert network.request_count() == requests
 
 
-@pytest.mark.parametrize("nodes", [{}, {"sends_name": False}, {"proxy_id": "of-the-proxy"}], ids=str)
+@pytest.mark.parametrize("nodes", [{}, {"proxy_id": "of-the-proxy"}], ids=str)
 @pytest.mark.parametrize("request_id", ["", "order-7"])
 @on_virtual_time
 async def test_call_at_a_frozen_node_is_served_by_another_behind_the_same_endpoint(request_id, nodes):

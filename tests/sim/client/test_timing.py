@@ -104,7 +104,7 @@ async def test_failed_keepalive_is_retried_after_a_pause_within_the_rest_of_the_
     server.failing = True
 
     with pytest.raises(LeaseLost, match="could not be kept alive for 30 s"):
-        async with AsyncLease(server, ttl_seconds=30, timeout_s=60, pacing=PACING) as lease:
+        async with AsyncLease(server, ttl=30, timeout_s=60, pacing=PACING) as lease:
             await lease.wait_lost()
 
     assert server.keepalives == [(10, [1], 10), (20.25, [1], 9.75)]
@@ -115,7 +115,7 @@ async def test_failed_keepalive_is_retried_after_a_pause_within_the_rest_of_the_
 async def test_lease_that_is_gone_is_lost_at_the_next_keepalive_and_can_begin_again():
     server = LeaseServer()
     server.gone = [1]
-    lease = AsyncLease(server, ttl_seconds=30, timeout_s=60, pacing=PACING)
+    lease = AsyncLease(server, ttl=30, timeout_s=60, pacing=PACING)
     assert (lease.id, lease.remaining_s) == (0, 0)
 
     await lease.begin()
@@ -136,7 +136,7 @@ async def test_leases_share_keepalives_up_to_the_limit_of_a_request(monkeypatch)
     server = LeaseServer()
     group = LeaseGroup()
     for _ in range(3):
-        await AsyncLease(server, ttl_seconds=3, timeout_s=60, pacing=PACING, group=group).begin()
+        await AsyncLease(server, ttl=3, timeout_s=60, pacing=PACING, group=group).begin()
 
     await asyncio.sleep(2.5)
     await group.close(1)

@@ -13,7 +13,6 @@ import pytest
 from kvstore.client import KeyPart, Put, txn
 from kvstore.errors import ConnectionLost
 from kvstore.http.routes import ROUTES
-from kvstore.model.features import NAMED_ADMINISTRATION
 from tests.support.client.calls import WRITES
 from tests.support.table_store import FOLLOWER, LEASE, PASSWORD, TableStore, name_of, route_of, row_id
 
@@ -182,19 +181,9 @@ def test_copy_undoes_nothing_with_auth(route, row, later):
         assert not isinstance(check_later_write_stands(store, route, row, later), Exception)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(("route", "row", "later"), CASES)
-def test_older_cluster_reports_an_unknown_outcome_or_ignores_the_copy(route, row, later):
-    with TableStore(feature_level=NAMED_ADMINISTRATION - 1).with_samples() as store:
-        result = check_later_write_stands(store, route, row, later)
-    assert exit_code_of(result) in (0, ConnectionLost.exit_code), result
-
-
-@pytest.mark.parametrize(
-    ("route", "row"), [*UNNAMED.items(), ("POST /v1/auth/users/{name}/grant", call.grant_role("u", "r"))], ids=row_id
-)
+@pytest.mark.parametrize(("route", "row"), UNNAMED.items(), ids=row_id)
 def test_write_whose_name_the_cluster_would_ignore_is_sent_once(route, row):
-    with TableStore(feature_level=NAMED_ADMINISTRATION - 1) as store:
+    with TableStore() as store:
         HeldCopy(store, route)
         assert isinstance(store.run(row), ConnectionLost)
         assert [*map(route_of, store.wiretap.requests)].count(route) == 1

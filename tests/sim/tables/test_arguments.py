@@ -395,8 +395,12 @@ def test_key_expires_after_its_time_to_live(row):
 
 
 LEASES = [
-    *(grant(**{name: 7}) for grant in (call.grant, call.lease) for name in ("ttl", "ttl_seconds")),
-    *(hold("name", **{name: 7}) for hold in (call.lock, call.elect) for name in ("ttl", "ttl_seconds")),
+    *(grant(ttl=7) for grant in (call.grant, call.lease)),
+    *(hold("name", ttl=7) for hold in (call.lock, call.elect)),
+    call.grant(7),
+    call.lease(7),
+    call.lock("name", 7),
+    call.elect("name", "me", 7),
     "kv lease grant 7",
     "kv lock name --ttl 7 -- true",
     "kv elect name --ttl 7 -- true",

@@ -22,7 +22,6 @@ class Node:
     work_s: float = 0.001
     frozen_until: float = 0.0
     error: KvError | None = None
-    sends_name: bool = True  # as since 0.16
     proxy_id: str = ""  # the X-Request-Id that a proxy sets
     requests: list[bytes] = field(default_factory=list)
 
@@ -30,9 +29,7 @@ class Node:
         """The time of the response, and its bytes."""
         given_id = re.search(r"X-Request-Id: (\S+)", head.decode())
         request_id = self.proxy_id or (given_id[1] if given_id else f"{self.name * 12}-1")
-        headers = [f"X-Request-Id: {request_id}", "Content-Type: application/json"]
-        if self.sends_name:
-            headers.append(f"KV-Node: {self.name};process=1")
+        headers = [f"X-Request-Id: {request_id}", "Content-Type: application/json", f"KV-Node: {self.name};process=1"]
 
         begins = max(now(), self.frozen_until)
         if b"/livez" in head:
@@ -40,7 +37,7 @@ class Node:
         if b"/v1/auth/token" in head:
             return begins + self.work_s, response(b'{"token": "t", "user": "u", "expires_seconds": 900}', *headers)
         if b"/v1/sessions" in head:
-            return begins, response(b'{"session": 5}', "KV-Feature-Level: 11", *headers)
+            return begins, response(b'{"session": 5}', *headers)
 
         self.requests.append(head)
         error = self.error

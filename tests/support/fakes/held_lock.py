@@ -4,17 +4,17 @@ import asyncio
 
 
 class FakeHeldLock:
-    """A fake lock that is held for another `remaining_seconds`.
+    """A fake lock that is held for another `remaining_s`.
 
     With `passing`, `wait_lost` returns at once and subtracts its timeout from that time. Otherwise it blocks forever.
     """
 
-    def __init__(self, remaining_seconds: float = 60.0, *, passing: bool = False) -> None:
-        self.remaining_seconds = remaining_seconds
+    def __init__(self, remaining_s: float = 60.0, *, passing: bool = False) -> None:
+        self.remaining_s = remaining_s
         self._passing = passing
 
     async def wait_lost(self, timeout_s: float | None = None) -> bool:
         if not self._passing:
             await asyncio.Event().wait()
-        self.remaining_seconds -= timeout_s or 0
-        return self.remaining_seconds <= 0
+        self.remaining_s -= timeout_s or 0
+        return self.remaining_s <= 0

@@ -8,7 +8,6 @@ from kvstore.client.client import AsyncClient
 from kvstore.client.retry import Pacing
 from kvstore.client.transport import AttemptFailed, Reply, Request, TimedOut
 from kvstore.errors import KvError
-from kvstore.model.features import LEVEL
 
 A = "http://a:1"
 B = "http://b:1"
@@ -82,7 +81,7 @@ class ScriptedTransport:
 
     def _new_session(self) -> Reply:
         self.opened += 1
-        headers = {"Content-Type": "application/json", "KV-Feature-Level": str(LEVEL)}
+        headers = {"Content-Type": "application/json"}
         return Reply(201, headers, b'{"session":%d}' % self.opened)
 
     async def close(self) -> None:

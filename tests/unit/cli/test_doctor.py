@@ -67,6 +67,7 @@ def member(
         match_index=9,
         applied_index=9,
         intents_pending=0,
+        feature_level_known=3,
         digest=digest_fields,
     )
 
@@ -80,7 +81,6 @@ def view(node: str, leader: str | None, members: list[MemberView], term: int = 3
 def metrics(
     *,
     version: str = "1.0",
-    features: int = 3,
     sync_s: float = 0.002,
     round_trip_s: float = 0.001,
     clocks: Mapping[str, float] | None = None,
@@ -91,14 +91,11 @@ def metrics(
     lines = [
         f"# TYPE {name.partition('{')[0]} gauge\n{name} {value}" for name, value in values.items() if value is not None
     ]
-    lines.append(f'# TYPE kv_node_info gauge\nkv_node_info{{version="{version}",features="{features}"}} 1')
+    lines.append(f'# TYPE kv_node_info gauge\nkv_node_info{{version="{version}"}} 1')
     lines.append("# TYPE kv_clock_offset_seconds gauge")
     lines += [f'kv_clock_offset_seconds{{member="{name}"}} {offset}' for name, offset in (clocks or {}).items()]
     lines.append(f'# TYPE kv_peer_round_trip_seconds gauge\nkv_peer_round_trip_seconds{{member="n1"}} {round_trip_s}')
-
-    edges = (0.001, 0.005, 0.05, 0.25, 1.0)
-    counts = [f'kv_journal_sync_seconds_bucket{{le="{edge}"}} {100 if edge >= sync_s else 0}' for edge in edges]
-    lines += ["# TYPE kv_journal_sync_seconds histogram", *counts, 'kv_journal_sync_seconds_bucket{le="+Inf"} 100']
+    lines.append(f"# TYPE kv_journal_sync_latest_max_seconds gauge\nkv_journal_sync_latest_max_seconds {sync_s}")
     return read("\n".join(lines) + "\n")
 
 
@@ -348,7 +345,8 @@ class TestCluster:
 
     def test_ready_member_with_overdue_syncs_leaves_no_margin(self) -> None:
         alarms = [{"code": "sync_overdue", "node": "n1", "detail": "the disk of n1 does not respond within 3 s"}]
-        report = diagnose(*(scrape_of(view(name, "n1", THREE_MEMBERS)._replace(alarms=alarms)) for name in NAMES))
+        members = [THREE_MEMBERS[0]._replace(writable=False), *THREE_MEMBERS[1:]]
+        report = diagnose(*(scrape_of(view(name, "n1", members, alarms=alarms)) for name in NAMES))
         assert report.exit_code != Exit.OK
         assert any("repair its disk" in finding.todo for finding in report.findings)
         assert report.summary.endswith("0 more may fail")
@@ -417,8 +415,11 @@ class TestFeatureLevel:
         """The findings of the check, if n2 has `changes` and all members know level 9."""
         members = [each._replace(feature_level_known=9) for each in THREE_MEMBERS]
         members[1] = members[1]._replace(**changes)
-        evidence = Evidence([scrape_of(view("n1", "n1", members, feature_level=in_use), metrics(features=9))])
+        evidence = Evidence([scrape_of(view("n1", "n1", members, feature_level=in_use))])
         return [(each.code, each.detail) for each in CHECKS["features"](evidence).findings]
+
+    def test_a_member_of_an_older_version_holds_the_level_back(self):
+        assert [code for code, _ in self.findings(8, feature_level_known=8)] == ["features_held_back"]
 
     def test_a_hold_is_shown(self):
         detail = "feature_level_max=8 on n2 holds the feature level, which is 8"
@@ -444,7 +445,6 @@ class TestNodes:
             ({"sync_s": 0.2}, "disk_slow", Exit.OK),
             ({"clocks": {"n1": 0.0, "n2": 0.7, "n3": 0.0}}, "clock_off", Exit.OK),
             ({"version": "1.1"}, "versions_differ", Exit.OK),
-            ({"features": 2}, "features_held_back", Exit.OK),
             ({"kv_tls_certificate_expires_seconds": NOW_S - 1}, "certificate_expired", Exit.ABSENT),
             ({"kv_tls_certificate_expires_seconds": NOW_S + 3 * DAY_S}, "certificate_expires", Exit.OK),
             ({"process_open_fds": 19_000.0}, "files_open", Exit.ABSENT),
@@ -482,7 +482,7 @@ class TestNodes:
         assert (report.exit_code, finding_codes(report)) == (Exit.OK, ["metrics_unreadable"])
         assert "token" in report.findings[0].todo
 
-    def test_data_missing_from_an_older_node_is_skipped(self) -> None:
+    def test_checks_whose_metrics_are_missing_are_skipped(self) -> None:
         old = read("# TYPE kv_raft_term gauge\nkv_raft_term 3\n")
         report = diagnose(*cluster(dict.fromkeys(NAMES, old)))
         assert (report.exit_code, finding_codes(report)) == (Exit.OK, [])
@@ -497,7 +497,6 @@ class TestNodes:
             "loop",
             "clocks",
             "versions",
-            "features",
             "certificates",
             "files",
             "access",
@@ -536,16 +535,9 @@ def test_node_without_busy_reports_is_reported(supported, connected, problem) ->
     assert all(f"of n2 {problem}" in each.detail for each in findings)
 
 
-def test_disk_speed_check_uses_recent_syncs() -> None:
-    recovered = metrics(sync_s=0.2, kv_journal_sync_recent_p99_seconds=0.001)
-    degraded = metrics(sync_s=0.002, kv_journal_sync_recent_p99_seconds=0.25)
-    (finding,) = diagnose(*cluster({"n2": recovered, "n3": degraded})).findings
-    assert (finding.code, "n3" in finding.detail) == ("disk_slow", True)
-
-
 def test_the_latest_syncs_count_rather_than_the_percentile_of_five_minutes() -> None:
-    recovered = metrics(kv_journal_sync_recent_p99_seconds=0.4, kv_journal_sync_latest_max_seconds=0.002)
-    degraded = metrics(kv_journal_sync_recent_p99_seconds=0.001, kv_journal_sync_latest_max_seconds=1.0)
+    recovered = metrics(kv_journal_sync_recent_p99_seconds=0.4, sync_s=0.002)
+    degraded = metrics(kv_journal_sync_recent_p99_seconds=0.001, sync_s=1.0)
     (finding,) = diagnose(*cluster({"n2": recovered, "n3": degraded})).findings
     assert (finding.code, "syncs of n3" in finding.detail) == ("disk_slow", True)
 

@@ -32,8 +32,9 @@ INVALID_CALLS = [
     (lambda kv: kv.put("k", {"a": 1}), TypeError, r"or use put_json\(\)"),
     (lambda kv: kv.put_json("k", {1, 2}), TypeError, "'k' cannot be written as JSON"),
     (lambda kv: kv.put_json("k", float("nan")), ValueError, "'k' cannot be written as JSON"),
-    (lambda kv: kv.grant(), TypeError, "'ttl' is required"),
-    (lambda kv: kv.lock("l", ttl_seconds=0).acquire(), ValueError, "'ttl_seconds' must be between"),
+    (lambda kv: kv.grant(None), TypeError, "'ttl' must be a number of seconds"),
+    (lambda kv: kv.events("s", after="1-0", reverse=True), ValueError, "the earlier events are 'before='"),
+    (lambda kv: kv.lock("l", ttl=0).acquire(), ValueError, "'ttl' must be between"),
     (lambda kv: kv.lock("l", once=True).acquire(), TypeError, "'once' must be text"),
     (lambda kv: kv.lock("l", once="today").acquire(), RuntimeError, "must be used in a 'with' block"),
     (lambda kv: kv.get("k", timeout_s="soon"), TypeError, "'timeout_s' must be a number of seconds"),
@@ -97,17 +98,15 @@ STEP = txn.Put("k", "w")
             lambda kv: kv.batch([Put("k", "v", ttl=60.0)]),
             id="batch of one",
         ),
-        pytest.param(lambda kv: kv.grant(MINUTE), lambda kv: kv.grant(ttl_seconds=60), id="grant with a timedelta"),
+        pytest.param(lambda kv: kv.grant(MINUTE), lambda kv: kv.grant(ttl=60), id="grant with a timedelta"),
         pytest.param(lambda kv: kv.grant(ttl=60), lambda kv: kv.grant(60), id="grant with ttl"),
-        pytest.param(
-            lambda kv: kv.lease(ttl=MINUTE).begin(), lambda kv: kv.lease(ttl_seconds=60).begin(), id="lease with ttl"
-        ),
+        pytest.param(lambda kv: kv.lease(ttl=MINUTE).begin(), lambda kv: kv.lease(60).begin(), id="lease with ttl"),
         pytest.param(
             lambda kv: kv.lock("l", ttl=MINUTE).acquire(), lambda kv: kv.lock("l", 60).acquire(), id="lock with ttl"
         ),
         pytest.param(
             lambda kv: kv.elect("e", ttl=MINUTE).campaign(),
-            lambda kv: kv.elect("e", ttl_seconds=60).campaign(),
+            lambda kv: kv.elect("e", b"", 60).campaign(),
             id="election with ttl",
         ),
         pytest.param(lambda kv: kv.keep_alive(7), lambda kv: kv.keep_alive([7]), id="one lease id"),

@@ -34,7 +34,7 @@ class SlowCluster:
         self.time.run(task.done, self.time.now + 1_000)
         return task.result()
 
-    async def grant(self, ttl_seconds, *, timeout_s):
+    async def grant(self, ttl, *, timeout_s):
         self.sent_at.append(self.loop.time())
         await asyncio.sleep(self._grant_s)
         return 1

@@ -8,7 +8,7 @@ import pytest
 from kvstore import limits
 from kvstore.client import KeyPart, txn
 from kvstore.client.transport import Broken, Reply
-from kvstore.errors import BadRequest, ConnectionLost, Forbidden, InternalError, KvError, RouteNotFound
+from kvstore.errors import BadRequest, ConnectionLost, Forbidden, InternalError, KvError
 from tests.support.fakes.scripted_transport import A, B, ScriptedTransport, client, problem
 from tests.support.virtual_time import on_virtual_time
 
@@ -159,8 +159,6 @@ async def test_response_without_its_fields_is_an_error_with_an_outcome_only_for_
 async def test_refusal_says_not_applied_only_of_a_write(monkeypatch):
     monkeypatch.setattr(limits, "METRICS_BYTES_MAX", 3)
     for row, reply, error_class, outcome, message in [
-        (call.count_keys(), problem(RouteNotFound("no", read=True)), RouteNotFound, None, "version 0.11"),
-        (call.delete_keys("p"), problem(RouteNotFound("no")), RouteNotFound, "not_applied", "version 0.11"),
         (call.count_keys("p", end="z"), None, BadRequest, None, "not both"),
         (call.range("p", start="a"), None, BadRequest, None, "not both"),
         (call.delete_keys("p", start="a"), None, BadRequest, "not_applied", "not both"),

@@ -84,10 +84,10 @@ class WatchTransport:
         self.pauses += 1
         self.clock_s += seconds
 
-    def watch(self, *, start: int | None = None, patience_s: float | None = None) -> AsyncWatch:
+    def watch(self, *, start: int | None = None, reconnect_timeout_s: float | None = None) -> AsyncWatch:
         pacing = Pacing(lambda: self.clock_s, self.pause, lambda _low, high: high)
         client = AsyncClient([A, B], transport=self, pacing=pacing, stamps=False)
-        return client.watch(prefix=b"", start=start, patience_s=patience_s)
+        return client.watch(prefix=b"", start=start, reconnect_timeout_s=reconnect_timeout_s)
 
 
 def put_event(key: str, revision: int, *, last: bool = True) -> bytes:
@@ -137,7 +137,7 @@ async def test_only_a_revision_beyond_the_size_bound_is_refused(monkeypatch) -> 
 
     monkeypatch.setattr(limits, "CLIENT_WATCH_BYTES_MAX", 2 * (_CHANGE_OVERHEAD_BYTES + len("av")))
     net = WatchTransport(changes("ab", 5)[:1], [*changes("ab", 5), *changes("ab", 6), *changes("abc", 7)])
-    watch = net.watch(patience_s=1)
+    watch = net.watch(reconnect_timeout_s=1)
     assert await take_events(watch, 4) == [("a", 5), ("b", 5), ("a", 6), ("b", 6)]
     assert len(net.connections) == 2
 
@@ -235,7 +235,7 @@ async def test_only_an_established_watch_retries_indefinitely() -> None:
     assert await take_events(patient.watch(), 2) == [("a", 5), ("b", 6)]
 
     impatient = WatchTransport([put_event("a", 5), END_OF_STREAM], NoQuorum("lost"))
-    watch = impatient.watch(patience_s=3.0)
+    watch = impatient.watch(reconnect_timeout_s=3.0)
     await anext(watch)
     with pytest.raises(NoQuorum):
         await anext(watch)

@@ -18,4 +18,4 @@ def start(deployment, _request, **lock_options):
 
 
 def start_reconnecting(deployment, request):
-    return start(deployment, request, ttl_seconds=LOCK_TTL_S)
+    return start(deployment, request, ttl=LOCK_TTL_S)

@@ -7,7 +7,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvcli import quickstart
 from kvjepsen.odds.clusters import RealCluster
 from kvjepsen.odds.kinds import DELETE, KINDS, PUT, READ, READS, WRITES, Content, part_of
 from kvjepsen.odds.plan import LEVELS
@@ -86,14 +85,6 @@ def test_the_parts_cover_the_table_and_each_has_the_plain_requests():
 def test_a_value_agrees_with_any_content_but_nothing():
     assert [content for content in Content if not Content.PRESENT.agrees_with(content)] == [Content.ABSENT]
     assert not Content.OLD.agrees_with(Content.NEW)
-
-
-def test_quick_start_needs_no_time_to_live_at_one():
-    """Its cluster may have been started by an earlier release."""
-    with_ttl = [kind for kind in quickstart._KINDS if "ttl_seconds" in kind.request.line + kind.request.body]
-
-    assert with_ttl
-    assert [kind.name for kind in with_ttl if "one" in kind.levels] == []
 
 
 async def test_request_that_lacks_a_file_descriptor_does_not_count_as_refused(monkeypatch):
