@@ -74,7 +74,7 @@ def test_key_without_a_deadline_does_not_get_a_later_one():
     machine = new_machine()
     apply_at(machine, 1_000, commands.put(b"k", b"v"), commands.put(b"leased", b"v", ttl_ms=60_000))
     apply_at(machine, 2_000, expiring(b"k"))
-    apply_at(machine, 3_000, commands.delete(b"k"))
+    apply_at(machine, 3_000, commands.delete_range(b"a", b"z"))
 
     assert ttls(machine, revision=2, clock_ms=3_000) == {b"k": None, b"leased": None}
 
@@ -110,9 +110,15 @@ def test_snapshot_below_the_level_has_no_deadlines_in_its_history():
     assert [len(row) for row in contents_of(machine.snapshot())["history"]] == [4, 4]
 
 
-@pytest.mark.parametrize("times", [[None], [None, -1], [None, 1.5], [None, 1, 1]])
-def test_malformed_deadline_in_a_snapshot_is_refused(times):
-    machine = new_machine()
+@pytest.mark.parametrize(
+    ("level", "times"),
+    [
+        *((PAST_DEADLINES, times) for times in ([None], [None, -1], [None, 1.5], [None, 1, 1])),
+        (PAST_DEADLINES - 1, [None, 1]),
+    ],
+)
+def test_malformed_deadline_in_a_snapshot_is_refused(level, times):
+    machine = new_machine(level)
     apply_at(machine, 1_000, commands.put(b"k", b"v"))
     *frames, history = machine.snapshot()
     kind, (row,) = msgpack.unpackb(history)
