@@ -16,7 +16,7 @@ TESTS_BY_FOLDER: Final = {
     "docs": "docs e2e/manual",
     "kvstore": "unit integration sim e2e",
     "kvstore/auth": "unit/server integration/auth property/test_auth* e2e/security",
-    "kvstore/availability": "unit/harness sim/harness e2e/harness/test_odds.py",
+    "kvstore/availability": "unit/availability unit/harness sim/harness e2e/harness/test_odds.py",
     "kvstore/client": "unit/client integration/client sim/client sim/tables property/test_client* e2e/store",
     "kvstore/config": "unit/server unit/project unit/cli integration/server",
     "kvstore/encryption": "unit/storage sim/storage e2e/security",

@@ -1,4 +1,4 @@
-"""The audit passes a correct node, and detects changes that bypass the ledger."""
+"""The audit of the harness's ledger passes a correct node, and detects changes that bypass the ledger."""
 
 import shutil
 
