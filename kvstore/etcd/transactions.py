@@ -446,7 +446,7 @@ class Plan:
 
 
 def _operation(compared: Sequence[Comparison], then: Sequence[Step], otherwise: Sequence[Step]) -> Txn | LargeTxn:
-    """The store's transaction, a large one only if need be: members of earlier releases cannot apply those."""
+    """The store's transaction, a large one only if need be: it is forwarded alone, and reserves room for its result."""
     with suppress(BadTransaction):
         of_store.check(compared, then, otherwise)
         return of_store.transaction(compared, then, otherwise)

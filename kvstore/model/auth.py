@@ -12,7 +12,7 @@ bound).
     lease   grant, keep alive, list and end leases, and attach keys to them
     admin   users, roles, members, settings, compaction, backups: everything not tied to a key
 
-From feature level 9 on, parts of `write` and `watch` can be granted alone, as *narrow* verbs:
+Parts of `write` and `watch` can be granted alone, as *narrow* verbs:
 
     publish    of `write`: send messages to the Redis channel of that name
     subscribe  of `watch`: receive them
@@ -58,7 +58,7 @@ PART_OF: Final[Mapping[int, int]] = {PUBLISH: WRITE, SUBSCRIBE: WATCH, CONSUME: 
 """For each narrow verb, the verb that includes it."""
 NARROW_VERBS: Final = sum(PART_OF)
 ALL_VERBS: Final = sum(VERBS.values()) - NARROW_VERBS
-"""The verbs that together allow everything, at every feature level."""
+"""The verbs that together allow everything."""
 
 Permission = tuple[int, bytes, bytes | None]
 

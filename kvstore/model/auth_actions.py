@@ -58,7 +58,7 @@ class SetPassword(_OnUser, frozen=True, tag=auth.USER_PASSWORD):
 class RotatePassword(_OnUser, frozen=True, tag=auth.USER_ROTATE):
     """Like `SetPassword`, but the old password stays valid until `until_ms`, in Unix time.
 
-    `grace_ms` is the duration that the client requested. It is left out below feature level 12.
+    `grace_ms` is the duration that the client requested. Entries of old releases lack it.
     """
 
     record: _PasswordRecord
@@ -167,7 +167,7 @@ def password_change(action: Action | None) -> PasswordChange | None:
 
 def requested_fields(action: Action) -> list[object]:
     """The fields that are equal in every attempt of a request. Salts, signing keys and times are chosen by its node,
-    and `grace_ms` appears if the feature level rises between two attempts.
+    and `grace_ms` is absent if an old release has stored the first attempt.
     """
     varying = ("record", "root_record", "signing_key", "until_ms", "grace_ms")
     return [getattr(action, name) for name in action.__struct_fields__ if name not in varying]

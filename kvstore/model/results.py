@@ -223,7 +223,7 @@ class MemberView(NamedTuple):
       `snapshot_received_bytes`, `log_bytes` (the log that is needed after the snapshot), and `snapshots_installed`
       (since the member was last up to date).
     - `priority`: its `leader_priority`, known while it is connected.
-    - `ready`: whether it says that it can serve, as at `/readyz`; None if it did not answer or is older than 0.12.
+    - `ready`: whether it says that it can serve, as at `/readyz`; None if it did not answer.
       If it cannot, `not_ready` is the reason.
     - `feature_level_known`: the highest feature level that its version knows. `feature_level_max` is its hold, if it
       has one. Both are known while it is connected.
@@ -253,7 +253,7 @@ class MemberView(NamedTuple):
 
 
 class ClusterView(NamedTuple):
-    """The response to `GET /v1/cluster`. `feature_level` is the level in use; None from versions before 0.12."""
+    """The response to `GET /v1/cluster`. `feature_level` is the level in use."""
 
     cluster_id: str
     node: str

@@ -88,9 +88,8 @@ class LineageGuard:
         replaces = self._replaces if self._serves_after_restore() else ()
         return Lineage(self._cluster_id, began_ms(settings) if has_begun else None, replaces, bool(self._fenced_by))
 
-    def on_contact(self, name: str, theirs: Lineage | None, *, authenticated: bool) -> None:
+    def on_contact(self, name: str, theirs: Lineage, *, authenticated: bool) -> None:
         """See OtherClusters."""
-        theirs = theirs or Lineage("", began_ms=0)  # a version before 0.12
         if theirs.cluster_id == self._cluster_id:
             return
 
@@ -118,7 +117,7 @@ class LineageGuard:
         return BACKUP_REVISION in self._node.machine.settings and self._node.ready() is None
 
     def _is_predecessor(self, theirs: Lineage) -> bool:
-        restored_ms = self._node.machine.restored_ms or math.inf  # not recorded while the feature level is held
+        restored_ms = self._node.machine.restored_ms or math.inf  # until its first entry is applied here
         return theirs.fenced or (theirs.began_ms is not None and theirs.began_ms < restored_ms)
 
     async def _keep_probing(self, probe: Probe, name: str, address: Address) -> None:

@@ -106,7 +106,7 @@ class FirstElection:
     def _record_log(self, peer: Peer) -> None:
         # The log of a member that was added later counts too. A node that only waits to join does not: no applied
         # entry lists its directory, so it reports no position.
-        is_registered = peer.identity_position not in (None, (0, 0))
+        is_registered = peer.identity_position != (0, 0)
         if self.is_undecided and (peer.name in self._missing or is_registered):
             self._may_have_logs.add(peer.name)
 

@@ -91,7 +91,7 @@ class Event(NamedTuple):
 
 
 def _advertised(written: str, member: Member) -> Address | None:
-    """An address from the handshake of `member`; None if it lacks that port, or is too old to advertise it."""
+    """An address from the handshake of `member`; None if it lacks that port."""
     try:
         address = parse_address(written)
         return Address(parse_address(member.peer).host, address.port) if address.is_wildcard else address

@@ -167,7 +167,7 @@ class Registry:
 
     def report_other_cluster(self, name: str, greeting: framing.Hello | framing.Refusal) -> None:
         """Report that `name` belongs to another cluster. With TLS, the caller has checked its certificate."""
-        if self.other_clusters is not None:
+        if self.other_clusters is not None and greeting.lineage is not None:
             self.other_clusters.on_contact(name, greeting.lineage, authenticated=self.tls is not None)
 
     def objection(self, hello: framing.Hello, expected: str | None = None) -> str | None:
@@ -651,7 +651,7 @@ def peer_of(hello: framing.Hello) -> Peer:
         redis=hello.redis,
         sentinel=hello.sentinel,
         priority=hello.priority,
-        identity_position=hello.identity_position,
+        identity_position=hello.identity_position or (0, 0),
         feature_level_max=hello.features if hello.features_known else None,
         began_ms=None if hello.lineage is None else hello.lineage.began_ms,
     )

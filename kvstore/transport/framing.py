@@ -74,10 +74,10 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
     address: _Text = ""
     has_log: bool = True
     features: Annotated[int, msgspec.Meta(ge=1, le=limits.FEATURE_LEVEL_MAX)] = 1
-    """The announced feature level. A node that holds a lower level announces that one, so older versions respect it."""
+    """The announced feature level. A node that holds a lower level announces that one."""
     calls: Annotated[int, msgspec.Meta(ge=1, le=0xFFFF)] = 1
     start: Index = 0
-    """A random number of this start; 0 from older versions."""
+    """A random number of this start."""
     etcd: _Text = ""
     redis: _Text = ""
     priority: Index = limits.LEADER_PRIORITY_DEFAULT
@@ -95,8 +95,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
 class Refusal(msgspec.Struct, array_like=True, frozen=True, tag="refused"):
     """The acceptor's reply to a Hello that it rejects, with the reason.
 
-    `outdated`: a later start of the same data directory is already connected. `lineage`: before 0.16, only for a node
-    of another cluster. `unlisted_at`: see Hello.
+    `outdated`: a later start of the same data directory is already connected. `unlisted_at`: see Hello.
     """
 
     reason: _Text

@@ -32,11 +32,11 @@ class Peer(NamedTuple):
     etcd: str = ""
     """Its URL for etcd clients."""
     redis: str = ""
-    """HOST:PORT for Redis clients; empty without that port, and before 0.11."""
+    """HOST:PORT for Redis clients; empty without that port."""
     priority: int = limits.LEADER_PRIORITY_DEFAULT
     """Its setting `leader_priority`."""
-    identity_position: tuple[int, int] | None = None
-    """(term, index) of a committed entry as of which it is a member with `identity`, or (0, 0); None before 0.11."""
+    identity_position: tuple[int, int] = (0, 0)
+    """(term, index) of a committed entry as of which it is a member with `identity`, or (0, 0)."""
     feature_level_max: int | None = None
     """Its hold on the feature level, if it has one."""
     sentinel: str = ""
@@ -79,8 +79,8 @@ class OtherClusters(Protocol):
     def lineage(self) -> Lineage:
         """What to send them now."""
 
-    def on_contact(self, name: str, theirs: Lineage | None, *, authenticated: bool) -> None:
-        """`name` has sent `theirs`, or None before 0.12. `authenticated`: it has shown a certificate for that name."""
+    def on_contact(self, name: str, theirs: Lineage, *, authenticated: bool) -> None:
+        """`name` has sent `theirs`. `authenticated`: it has shown a certificate for that name."""
 
 
 class TransportEvents(Protocol):

@@ -18,13 +18,14 @@ import msgpack
 import msgspec
 
 from kvstore import limits
+from kvstore.model.features import LEVEL
 from kvstore.transport import framing
 from kvstore.transport import messages as m
 from tests.fuzz.mutations import damaged
 from tests.support.store.plain_messages import to_array
 
-HARMLESS_CALLS: Final = frozenset({"clock", "read_index", "receipt", "inspect", "status", "drain", "keep_alive"})
-KNOWN_CALLS: Final = HARMLESS_CALLS | {"write", "writes", "intents", "handoff", "retire", "members"}
+HARMLESS_CALLS: Final = frozenset({"clock", "read_in_term", "receipt", "inspect", "status", "drain", "keep_alive"})
+KNOWN_CALLS: Final = HARMLESS_CALLS | {"writes", "handoff", "retire", "members"}
 FRAMES_MAX: Final = 16
 
 BAD = "bad"
@@ -75,6 +76,7 @@ def hello(facts: TargetInfo, rng: random.Random, **other: Any) -> framing.Hello:
         incarnation=rng.randrange(1, 1 << 40),
         http="",
         address=facts.address,
+        features=LEVEL,
     )
     return msgspec.structs.replace(greeting, **other)
 

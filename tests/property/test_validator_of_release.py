@@ -1,7 +1,7 @@
-"""This build accepts the same log entries as release 0.11.0, whose validator checked types by hand.
+"""This build accepts every log entry that release 0.11.0 accepted, whose validator checked types by hand.
 
-Otherwise members of the two versions would stop at different entries. The inputs are that release's samples of every
-kind of entry, each with one value replaced, dropped or appended.
+Otherwise it would stop at an entry that this release has stored. The inputs are that release's samples of every kind
+of entry, each with one value replaced, dropped or appended.
 """
 
 import json
@@ -17,26 +17,24 @@ import pytest
 
 from kvstore.errors import UnknownFeatureLevel
 from kvstore.model import commands, operations
-from kvstore.model.features import FEATURE_LEVEL
 from kvstore.model.steps import PENDING_GUARD, Guard
 from tests.support.commands import ROOT
 from tests.support.releases import RELEASE_0_11, unpack_source
 
-ITS_FEATURE_LEVEL = 8
 ACCIDENTS = 98  # inputs that only the old validator accepts, such as True or 1.0 for the tag 1
 OLD_VALIDATOR = """
 import sys, msgpack
 from kvstore.model import commands, features, operations
 assert features.LEVEL == 8
 
-def level(data):
+def is_accepted(data):
     try:
-        operations.check_command(command := commands.decode(data))
+        operations.check_command(commands.decode(data))
     except commands.UnknownCommand:
-        return None
-    return 1 if command.origin else max(map(operations.required_level, command.ops), default=1)
+        return False
+    return True
 
-sys.stdout.buffer.write(msgpack.packb([*map(level, msgpack.unpackb(sys.stdin.buffer.read()))]))
+sys.stdout.buffer.write(msgpack.packb([*map(is_accepted, msgpack.unpackb(sys.stdin.buffer.read()))]))
 """
 INTEGERS = (*range(-3, 37), 255, 256, 2**31, 2**32, 2**63 - 1, 2**63, 2**64 - 1, -(2**63))
 FLOATS = (0.0, 1.0, -1.0, 1.5, float("inf"), float("nan"))
@@ -68,17 +66,12 @@ def entries() -> list[bytes]:
     return list(dict.fromkeys(map(msgpack.packb, mutated)))
 
 
-def level(data: bytes) -> int | None:
-    """The feature level that an entry needs. None if it is refused, or is never sent to release 0.11.0."""
+def is_accepted(data: bytes) -> bool:
     try:
-        command = commands.decode(data)
-        operations.check_command(command)
+        operations.check_command(commands.decode(data))
     except (commands.UnknownCommand, UnknownFeatureLevel):
-        return None
-
-    needed = max(map(operations.required_level, command.ops), default=1)
-    raised_to = [op.value for op in command.ops if type(op) is commands.SetSetting and op.name == FEATURE_LEVEL]
-    return needed if max([needed, *raised_to]) <= ITS_FEATURE_LEVEL else None
+        return False
+    return True
 
 
 def with_integers(part: Any) -> Any:
@@ -95,7 +88,7 @@ def was_accepted_by_accident(data: bytes) -> bool:
         return True
     if any(guard.revision == PENDING_GUARD for guard in guards_of(data)):  # means something else from level 9 on
         return True
-    return level(msgpack.packb(with_integers(envelope[:6]) + envelope[6:])) is not None
+    return is_accepted(msgpack.packb(with_integers(envelope[:6]) + envelope[6:]))
 
 
 def guards_of(data: bytes) -> list[Guard]:
@@ -105,7 +98,7 @@ def guards_of(data: bytes) -> list[Guard]:
 
 
 @pytest.mark.long
-def test_both_versions_accept_the_same_entries_at_the_same_feature_level(tmp_path: Path) -> None:
+def test_entries_that_the_old_release_accepted_are_still_accepted(tmp_path: Path) -> None:
     inputs = entries()
     old = subprocess.run(
         [sys.executable, "-c", OLD_VALIDATOR],
@@ -115,10 +108,10 @@ def test_both_versions_accept_the_same_entries_at_the_same_feature_level(tmp_pat
         check=True,
     )
 
-    levels = msgpack.unpackb(old.stdout)
-    assert min(levels.count(None), len(levels) - levels.count(None)) > 5_000
+    verdicts = msgpack.unpackb(old.stdout)
+    assert min(verdicts.count(False), verdicts.count(True)) > 5_000
 
-    different = [data for data, expected in zip(inputs, levels, strict=True) if level(data) != expected]
-    unexplained = [data for data in different if level(data) is not None or not was_accepted_by_accident(data)]
-    assert [*map(msgpack.unpackb, unexplained)] == []
-    assert len(different) == ACCIDENTS
+    accepted = [data for data, verdict in zip(inputs, verdicts, strict=True) if verdict]
+    refused = [data for data in accepted if not is_accepted(data)]
+    assert [msgpack.unpackb(data) for data in refused if not was_accepted_by_accident(data)] == []
+    assert len(refused) == ACCIDENTS

@@ -48,7 +48,6 @@ from kvstore.raft import rules
 from kvstore.raft.interfaces import ReadCallback
 from kvstore.raft.leader import Leadership
 from kvstore.raft.node import RaftNode
-from kvstore.redis.transactions import before_level_7
 from kvstore.redis.transactions.batching import Batcher
 from kvstore.redis.transactions.executor import Executor
 from kvstore.redis.transactions.view import Call, View
@@ -84,16 +83,9 @@ def watch_ignored() -> Patch:
     return mock.patch.object(Executor, "commit", commit)
 
 
-@contextmanager
-def concurrent_writes_ignored() -> Iterator[None]:
+def concurrent_writes_ignored() -> Patch:
     """Read-modify-write commands ignore concurrent writes, so INCRs are lost."""
-
-    def operation(writes: Any, compared: Any, *others: Any) -> Any:
-        return original(writes, {}, *others)
-
-    original = before_level_7._operation
-    with mock.patch.object(before_level_7, "_operation", operation), mock.patch.object(View, "guards", return_value=()):
-        yield
+    return mock.patch.object(View, "guards", return_value=())
 
 
 def lost_job() -> Patch:

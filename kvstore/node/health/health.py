@@ -30,7 +30,7 @@ from kvstore.model.member_health import LOST_DATA
 from kvstore.model.membership import majority
 from kvstore.node.base.context import NodeContext
 from kvstore.node.health.overdue_syncs import OverdueSyncs
-from kvstore.node.membership.connections import ANOTHER_DIRECTORY
+from kvstore.node.membership.connections import ANOTHER_DIRECTORY, UPGRADE_PATHS
 from kvstore.node.peer_api import MemberHealth
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.node import RaftNode
@@ -200,8 +200,14 @@ class Health:
     def _why_no_leader(self) -> str:
         configuration = self._engine.configuration
         is_empty = configuration.index == 0 or bool(self._engine.waits_for)
-        if is_empty and any(ANOTHER_DIRECTORY in (self._engine.refusal(name) or "") for name in configuration.names):
+        refusals = [reason for name in configuration.names if (reason := self._engine.refusal(name))]
+        if is_empty and any(ANOTHER_DIRECTORY in reason for reason in refusals):
             return f"{self._engine.name} {LOST_DATA}: for the other members, {ANOTHER_DIRECTORY}"
+
+        too_old = next((reason for reason in refusals if UPGRADE_PATHS in reason), None)
+        if too_old and (is_empty or not self._reaches_majority()):
+            return f"no quorum: {too_old}"
+
         if configuration.index == 0:  # the node waits to join
             return join_instructions(self._engine)
         if waits_for := self._engine.waits_for:

@@ -59,7 +59,10 @@ class IssuedTickets:
         """The tickets by number, from `issue` until `release`."""
 
     def issue(self, count: int) -> OpenTicket | None:
-        """A ticket for a call of `count` writes, or None while the feature level is too low."""
+        """A ticket for a call of `count` writes, or None until this node has applied a level that has tickets.
+
+        A leader of the previous release may still have a much older member, and does not check tickets for it.
+        """
         if self._context.state.machine.feature_level < features.TICKETS:
             return None
 

@@ -153,14 +153,6 @@ class Batcher:
         self.submit(level, ops, future.set_result, CLIENT_HAS_LEFT.get())
         return await future
 
-    async def write_through_log(self, level: Level, op: Op) -> OpResult:
-        """One write at QUORUM or ALL. Raises KvError."""
-        (result,) = await self.write(level, (op,))
-        if isinstance(result, KvError):
-            raise result
-        assert isinstance(result, OpResult)
-        return result
-
 
 def check_size(op: Op) -> Op:
     """Return `op` if it is within the bound on a transaction. Raises CommandError."""

@@ -11,7 +11,6 @@ import pytest
 from kvstore import limits
 from kvstore.auth import passwords, tokens
 from kvstore.auth.tokens import ShortToken
-from kvstore.errors import UpgradeIncomplete
 from kvstore.model import commands
 from kvstore.model.auth import (
     AUTH_ENABLE,
@@ -28,8 +27,6 @@ from kvstore.model.auth import (
     USER_REVOKE,
     WRITE,
 )
-from kvstore.model.features import USER_SCOPES
-from kvstore.model.operations import required_level
 from kvstore.model.primitives import prefix_end
 from kvstore.node.base.alarms import Alarm
 from tests.support.request_limits import memory_grows_by_at_most
@@ -313,37 +310,6 @@ async def test_sessions_belong_to_their_user(node: AuthHttpFixture) -> None:
 
     session = (await node.request_as("r-write", "POST", "/v1/sessions")).json["session"]
     assert (await node.request_as("r-admin", "DELETE", f"/v1/sessions/{session}")).status == 200
-
-
-async def test_idempotency_keys_are_shared_until_all_members_are_upgraded(
-    node: AuthHttpFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Idempotency keys are still recognized if they were used before the upgrade, or before auth was enabled."""
-    has_older_member = True
-    apply = node.store.apply_submitted
-
-    def refuse_if_older(op: Any) -> Any:
-        if has_older_member and required_level(op) >= USER_SCOPES:
-            raise UpgradeIncomplete("n2 must be upgraded")
-        return apply(op)
-
-    monkeypatch.setattr(node.store, "apply_submitted", refuse_if_older)
-    named = "Idempotency-Key: before"
-    batch = json_body(ops=[{"op": "put", "key": "a/8", "value": "x", "idempotency_key": "b"}])
-    session = (await node.request_as("r-write", "POST", "/v1/sessions")).json["session"]
-    written = [
-        (await put_once(node, "r-write", b"v", named)),
-        (await put_once(node, "r-write", b"v", f"KV-Session: {session}/1/1")),
-        (await node.request_as("r-write", "POST", "/v1/batch", body=batch)).body,
-    ]
-
-    has_older_member = False
-    assert written == [
-        (await put_once(node, "r-write", b"v", named)),
-        (await put_once(node, "r-write", b"v", f"KV-Session: {session}/1/1")),
-        (await node.request_as("r-write", "POST", "/v1/batch", body=batch)).body,
-    ]
-    assert written[0][0] == written[1][0] == 200
 
 
 async def test_invalid_token_is_refused(node: AuthHttpFixture) -> None:

@@ -9,7 +9,7 @@ import redis.asyncio
 from kvstore import limits
 from kvstore.auth.login_throttle import LoginThrottle
 from kvstore.client import AsyncClient
-from kvstore.errors import BadRequest, Forbidden, TooManyTries, Unauthenticated, UpgradeIncomplete
+from kvstore.errors import BadRequest, Forbidden, TooManyTries, Unauthenticated
 from tests.support.cli.kv_command import Kv
 from tests.support.servers.whole_nodes import configs_of, serving
 from tests.support.steady import PATIENCE_S, eventually
@@ -134,12 +134,6 @@ async def test_user_rotates_only_its_own_password_and_for_a_bounded_time(root):
             await app.set_password("root", NEW, keep_old=600)
         with pytest.raises(BadRequest):
             await app.set_password("app", NEW, keep_old=limits.OLD_PASSWORD_S_MAX + 1)
-
-
-@pytest.mark.parametrize("server", [{"feature_level_max": 8}], indirect=True, ids=["level 8"])
-async def test_rotation_needs_its_feature_level(root):
-    with pytest.raises(UpgradeIncomplete):
-        await root.set_password("app", NEW, keep_old=600)
 
 
 async def test_client_rereads_its_password_file_when_it_is_refused(root, tmp_path):

@@ -2,19 +2,15 @@
 
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import call
 
 import click
 import pytest
 
 from kvcli.connection import application_profile
-from kvcli.exit_codes import Exit
 from kvstore.client import Client
 from kvstore.errors import Forbidden
-from kvstore.model import features
 from kvstore.testing import InProcessStore
 from tests.support.cli.kv_command import Kv
-from tests.support.table_store import TableStore
 
 PASSWORD = Path("shop-credentials/password")
 
@@ -72,15 +68,6 @@ def test_narrow_verbs_are_granted(kv: Kv) -> None:
     kv("user", "admit", "shop", "--channels", "a/", "--read", "b/")
     verbs = [each["verbs"] for each in kv.json("role", "show", "app-shop")["permissions"]]
     assert verbs == [["publish", "subscribe"], ["read", "consume"]]
-
-
-def test_narrow_verbs_are_refused_below_their_feature_level(tmp_path) -> None:
-    with TableStore(feature_level=features.NARROW_VERBS - 1) as store:
-        refused = store.run(f"kv user admit shop --channels a/ --out '{tmp_path}'")
-
-        assert refused.exit_code == Exit.REFUSED
-        assert "feature level" in refused.messages
-        assert store.run(call.role("app-shop"))["permissions"] == []
 
 
 def test_admit_shows_its_grants_and_that_auth_is_off(kv: Kv, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,13 +4,12 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from kvstore.model.features import LEVEL
 from tests.support.servers.redis_server import RedisFixture
 
 
 @pytest.fixture
-async def node(request) -> AsyncIterator[RedisFixture]:
-    async with RedisFixture(getattr(request, "param", LEVEL), shutdown_s=2.0, drain_s=0.1) as node:
+async def node() -> AsyncIterator[RedisFixture]:
+    async with RedisFixture(shutdown_s=2.0, drain_s=0.1) as node:
         yield node
 
 

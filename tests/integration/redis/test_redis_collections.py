@@ -4,15 +4,13 @@ test_redis_oracle.py compares the replies with those of Redis.
 """
 
 import asyncio
-from unittest.mock import Mock
 
 import pytest
 
 from kvstore import limits
-from kvstore.errors import DeadlineExceeded, NoQuorum, Overloaded, UpgradeIncomplete
+from kvstore.errors import DeadlineExceeded, NoQuorum, Overloaded
 from kvstore.model import commands, steps
 from kvstore.model.features import LEVEL
-from kvstore.model.operations import required_level
 from tests.support.servers.redis_server import TextRedisFixture
 from tests.support.steady import eventually
 
@@ -21,9 +19,6 @@ from tests.support.steady import eventually
 async def server(request):
     async with TextRedisFixture(getattr(request, "param", LEVEL)) as server:
         yield server
-
-
-before_and_after_upgrade = pytest.mark.parametrize("server", [6, 7, LEVEL], indirect=True)
 
 
 @pytest.mark.parametrize(
@@ -121,7 +116,6 @@ async def test_transaction_is_recomputed_if_its_reads_change(server, redis):
     assert await redis.transaction("RPUSH q c", "LRANGE q 0 -1") == [3, ["a", "b", "c"]]
 
 
-@before_and_after_upgrade
 async def test_stream_commands_work_in_a_transaction(redis):
     await redis("XGROUP CREATE s g $ MKSTREAM")
     assert await redis.transaction("XADD s 1-1 f v", "XADD s 1-1 f v", "EXPIRE s 100", "TYPE s") == [
@@ -137,7 +131,6 @@ async def test_stream_commands_work_in_a_transaction(redis):
     assert await redis.transaction("XLEN s", "XACK s g 1-1", "XDEL s 1-1") == [1, 1, 1]
 
 
-@before_and_after_upgrade
 async def test_a_command_takes_as_many_keys_as_it_has_arguments(server, redis):
     keys = [f"k{number}" for number in range(1_500)]
     revision = server.store.revision
@@ -150,7 +143,6 @@ async def test_a_command_takes_as_many_keys_as_it_has_arguments(server, redis):
 # Names.
 
 
-@before_and_after_upgrade
 async def test_streams_are_keys_like_any_other(server, redis):
     await redis("XADD s 1-1 f v")
     assert [await redis(each) for each in ("EXISTS s", "TYPE s", "KEYS *", "DBSIZE")] == [1, "stream", ["s"], 1]
@@ -168,8 +160,7 @@ async def test_streams_are_keys_like_any_other(server, redis):
     assert (await redis("XADD s * f v")).startswith("-WRONGTYPE")
 
 
-@pytest.mark.parametrize("server", [6], indirect=True)
-async def test_renamed_key_keeps_its_ttl_lease_when_the_old_name_is_reused(server, redis):
+async def test_renamed_key_keeps_its_ttl_when_the_old_name_is_reused(server, redis):
     for command in ("SET a v EX 100", "RENAME a b", "SET a w EX 5", "PING", "GET a", "GET a"):
         await redis(command)
     assert await redis("TTL b") == 100
@@ -187,7 +178,6 @@ async def test_set_command_replaces_a_collection_that_this_node_had_not_seen(ser
     assert [await redis("SET k v"), await redis("GET k")] == ["OK", "v"]
 
 
-@before_and_after_upgrade
 async def test_long_ttls_are_kept_and_the_limit_is_named(redis):
     assert [await redis("SET k v EX 315360000"), await redis("TTL k")] == ["OK", 315_360_000]
     assert "36,600 days at most" in await redis("SET k v EX 31536000000")
@@ -265,24 +255,6 @@ async def test_subscribers_are_disconnected_when_a_snapshot_skips_messages(serve
 # Failures.
 
 
-@pytest.mark.parametrize("server", [6], indirect=True)
-async def test_mixed_version_cluster_refuses_only_new_features(server, redis):
-    def older_member(op):
-        if required_level(op) > 6:
-            raise UpgradeIncomplete("n2 must be upgraded")
-        return server.store.apply(op)
-
-    server.store.apply_submitted = older_member
-    for command in ("RPUSH q a", "HSET h f v", "PUBLISH c m", "RENAME a b"):
-        assert (await redis(command)).startswith("-UPGRADEINCOMPLETE n2 must be upgraded")
-
-    await redis("XGROUP CREATE s g $ MKSTREAM")
-    await redis("WATCH a")
-    replies = await redis.transaction("SET a 1 EX 60", "INCR a", "XADD s * f v", "XACK s g 1-1", "EXPIRE a 9", "DEL b")
-    assert replies[:2] + replies[3:] == ["OK", 2, 0, 1, 0]
-    assert [await redis(each) for each in ("PERSIST a", "DEL a b", "XLEN s")] == [1, 1, 1]
-
-
 async def test_push_with_unknown_outcome_is_retried_and_applied_once(server, redis):
     await redis("RPUSH q a")
 
@@ -313,7 +285,6 @@ async def test_equivalent_unlock_scripts_release_a_lock(redis, script):
     assert await redis("EXISTS lock") == 0
 
 
-@before_and_after_upgrade
 async def test_equivalent_extend_scripts_extend_a_lock(redis):
     script = """local value = redis.call("GET", KEYS[1])
         if value == ARGV[1] then return redis.call("PEXPIRE", KEYS[1], tonumber(ARGV[2]))
@@ -325,7 +296,6 @@ async def test_equivalent_extend_scripts_extend_a_lock(redis):
     assert await redis("TTL lock") == 9
 
 
-@before_and_after_upgrade
 async def test_django_redis_counter_scripts_lose_no_increment(server, redis):
     increment = "return redis.call('INCRBY', KEYS[1], ARGV[1])"
     existing = (
@@ -402,15 +372,6 @@ async def test_negative_timeout_is_refused_in_a_transaction_too(redis):
 async def test_zadd_counts_updated_members_only_with_ch(redis):
     replies = [await redis(f"ZADD z {each}") for each in ("1 a 1 b", "2 a 1 b 1 c", "CH 3 a 1 b 1 d")]
     assert replies == [2, 1, 2]
-
-
-@pytest.mark.parametrize("server", [3], indirect=True)
-async def test_transaction_without_watch_is_not_retried_if_a_member_is_too_old(server, redis):
-    refuse = Mock(side_effect=UpgradeIncomplete("n2 must be upgraded"))
-    server.store.apply_submitted = refuse
-
-    assert (await redis.transaction("SET a 1", "SET b 1")).startswith("-UPGRADEINCOMPLETE")
-    assert refuse.call_count == 1
 
 
 async def test_reads_of_every_type_count_against_the_bound_on_a_reply(redis, monkeypatch):

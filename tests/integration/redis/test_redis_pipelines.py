@@ -7,7 +7,7 @@ import pytest
 from kvstore import limits
 from kvstore.errors import DeadlineExceeded, StorageFull
 from kvstore.model import commands
-from kvstore.model.features import LEVEL, PIPELINED_BATCHES
+from kvstore.model.features import LEVEL
 from kvstore.model.settings import STREAMS_BYTES_MAX
 from kvstore.state.base.records import record_of
 from kvstore.testing import InProcessStore
@@ -27,9 +27,9 @@ async def one_by_one(redis, script):
     return [await redis(line) for line in script.split(";")]
 
 
-async def outcome(level, send, script):
+async def outcome(send, script):
     """The replies, the watch events and the number of log entries."""
-    async with TextRedisFixture(level) as server:
+    async with TextRedisFixture(LEVEL) as server:
         redis = await server.connect()
         machine = server.store.machine
         await redis("SADD opens the-session")
@@ -40,16 +40,15 @@ async def outcome(level, send, script):
         return replies, events, machine.applied_index - index_before
 
 
-@pytest.mark.parametrize("level", [PIPELINED_BATCHES - 1, LEVEL])
 @pytest.mark.parametrize("script", [BLIND, MIXED], ids=["blind", "mixed"])
-async def test_replies_and_watch_events_equal_those_of_single_commands(script, level):
-    replies, events, _ = await outcome(PIPELINED_BATCHES - 1, one_by_one, script)
-    assert (await outcome(level, pipeline, script))[:2] == (replies, events)
+async def test_replies_and_watch_events_equal_those_of_single_commands(script):
+    replies, events, _ = await outcome(one_by_one, script)
+    assert (await outcome(pipeline, script))[:2] == (replies, events)
 
 
 @pytest.mark.parametrize(("script", "entries"), [(BLIND, 1), (";".join(["INCR n"] * 300), 3)], ids=["blind", "long"])
 async def test_writes_share_log_entries(script, entries):
-    _, _, entries_written = await outcome(LEVEL, pipeline, script)
+    _, _, entries_written = await outcome(pipeline, script)
     assert entries_written == entries
 
 
@@ -87,7 +86,7 @@ async def test_writes_of_unknown_outcome_are_not_repeated():
 @pytest.mark.parametrize("send", [pipeline, one_by_one])
 async def test_stream_without_further_ids_says_so(send):
     largest = (1 << 64) - 1
-    replies, _, _ = await outcome(LEVEL, send, f"XADD s {largest}-{largest} f v; XADD s * f v")
+    replies, _, _ = await outcome(send, f"XADD s {largest}-{largest} f v; XADD s * f v")
     assert "exhausted the last possible ID" in replies[1]
 
 
@@ -140,7 +139,7 @@ async def test_full_database_does_not_fail_the_write_of_another_connection():
 async def test_shared_entry_is_bounded_in_bytes(monkeypatch):
     command = f"RPUSH l {'v' * 94}"  # 100 bytes of arguments
     monkeypatch.setattr(limits, "REDIS_RUN_BYTES_MAX", 200)
-    replies, _, entries = await outcome(LEVEL, pipeline, ";".join([command] * 6))
+    replies, _, entries = await outcome(pipeline, ";".join([command] * 6))
     assert (replies, entries) == ([1, 2, 3, 4, 5, 6], 3)
 
 

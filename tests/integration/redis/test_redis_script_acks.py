@@ -3,7 +3,6 @@
 import pytest
 
 from kvstore.model import commands, stream_actions
-from kvstore.model.features import PENDING_GUARDS
 from kvstore.model.streams import event_id, pack_fields
 from tests.support.servers.redis_server import TextRedisFixture
 
@@ -68,9 +67,3 @@ async def test_script_conflicts_only_with_an_acknowledgement_of_its_event(server
     monkeypatch.setattr(batches, "write", write_after_another_node)
     assert await redis("EVAL", "if redis.call('XACK','s','g',1) == 1 then redis.call('INCR','done') end", 0) is None
     assert await redis("GET done") == done
-
-
-async def test_older_members_are_sent_no_guard_that_they_do_not_know():
-    async with TextRedisFixture(PENDING_GUARDS - 1) as server:
-        redis = await server.connect()
-        assert "needs feature level 9" in await redis("EVAL", script_of("XACK s g 1"), 0)

@@ -188,27 +188,6 @@ async def test_expire_honours_its_options(node: RedisFixture) -> None:
     assert error_text(await conn.call("EXPIRE", "k", 1 << 60)) == "ERR invalid expire time in 'expire' command"
 
 
-@pytest.mark.parametrize("node", [1], indirect=True)
-async def test_ttl_uses_a_lease_while_a_member_runs_an_older_version(node: RedisFixture) -> None:
-    leases = node.store.machine.leases
-    conn = await node.connect()
-    for number in range(5):
-        await conn.call("SET", "k", number, "PX", 20)
-    assert await conn.call("PTTL", "k") == limits.LEASE_TTL_MS_MIN
-
-    assert await conn.call("SET", "k", "other", "NX", "EX", 100) is None
-    for _ in range(100):  # the previous leases are revoked in the background
-        if len(leases) == 1:
-            break
-        await conn.call("PING")
-    assert [leases.keys(lease) for lease in leases] == [[b"k"]]
-    assert node.value(b"k") == b"4"
-
-    await conn.call("RPUSH", "list", "x")
-    assert await conn.call("PEXPIRE", "list", 20, "LT") == 1
-    assert await conn.call("PTTL", "list") == limits.LEASE_TTL_MS_MIN
-
-
 async def test_transaction_sees_ttl_changes_made_by_its_earlier_commands(node: RedisFixture) -> None:
     conn = await node.connect()
     await conn.call("SET", "string", "v", "PX", 5_000)

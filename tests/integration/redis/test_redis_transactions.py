@@ -5,10 +5,7 @@ from typing import Any
 import pytest
 
 from kvstore import limits
-from kvstore.errors import UpgradeIncomplete
 from kvstore.model import commands, step_properties
-from kvstore.model.features import LEVEL
-from kvstore.model.operations import required_level
 from tests.support.servers.redis_server import RedisFixture, error_text
 
 
@@ -84,8 +81,7 @@ async def test_watched_key_created_and_deleted_counts_as_changed(node: RedisFixt
     assert await conn.call("EXEC") == [b"OK"]
 
 
-@pytest.mark.parametrize(("node", "upgraded"), [(LEVEL, True), (6, True), (3, False)], indirect=["node"])
-async def test_watch_detects_a_key_created_and_deleted_while_this_node_lags(node: RedisFixture, upgraded: bool) -> None:
+async def test_watch_detects_a_key_created_and_deleted_while_this_node_lags(node: RedisFixture) -> None:
     conn = await node.connect()
     await conn.call("WATCH", "k")
     await conn.call("MULTI")
@@ -97,30 +93,11 @@ async def test_watch_detects_a_key_created_and_deleted_while_this_node_lags(node
         store.apply_submitted = apply  # type: ignore[method-assign]
         apply(commands.put(b"k", b"1"))
         apply(commands.delete(b"k"))
-        if not upgraded and required_level(op) > 3:
-            raise UpgradeIncomplete("n2 must be upgraded")
         return apply(op)
 
     store.apply_submitted = interfere  # type: ignore[method-assign]
     assert await conn.call("EXEC") is None
     assert node.value(b"l") is None
-
-
-@pytest.mark.parametrize("node", [3], indirect=True)
-async def test_watch_works_with_older_members(node: RedisFixture) -> None:
-    conn = await node.connect()
-    apply = node.store.apply_submitted
-
-    def refuse_as_older_member(op: commands.Op) -> Any:
-        if required_level(op) > 3:
-            raise UpgradeIncomplete("n2 must be upgraded")
-        return apply(op)
-
-    node.store.apply_submitted = refuse_as_older_member  # type: ignore[method-assign]
-    await conn.call("WATCH", "k")
-    await conn.call("MULTI")
-    await conn.call("SET", "k", 1)
-    assert await conn.call("EXEC") == [b"OK"]
 
 
 async def test_invalid_transactions_are_refused(node: RedisFixture, monkeypatch: pytest.MonkeyPatch) -> None:

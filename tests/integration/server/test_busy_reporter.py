@@ -21,7 +21,7 @@ from kvstore.runtime.busy_reporter_child import LongTurnDetector, ThreadState, r
 from kvstore.runtime.loop_lag import LoopLag
 from kvstore.telemetry.metrics import Metrics
 from kvstore.transport import framing
-from kvstore.transport.messages import BUSY_REPORTS, Busy, TimeoutNow
+from kvstore.transport.messages import Busy, TimeoutNow
 from tests.support.steady import PATIENCE_S, eventually, wait_for
 from tests.support.store.peers import Node, RawPeer, pair, started
 
@@ -77,12 +77,6 @@ async def test_frozen_child_is_replaced():
             await eventually(lambda: reporter.connections().get("b"))
             reporter._child.send_signal(signal.SIGSTOP)
             await eventually(lambda: reporter.failures_total and reporter.connections().get("b"))
-
-
-async def test_no_child_starts_for_a_peer_of_an_earlier_release():
-    async with connected_pair(features=BUSY_REPORTS - 1) as (a, _):
-        with start_reporter(a) as reporter:
-            assert (reporter._child, reporter.connections()) == (None, {})
 
 
 async def test_node_runs_without_a_reporter_on_a_platform_without_proc(monkeypatch):

@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 from kvstore.client import AsyncClient
 from kvstore.errors import UnknownFeatureLevel
 from kvstore.model import commands, features
-from kvstore.model.features import DEADLINES, FEATURE_LEVEL, LEVEL
+from kvstore.model.features import FEATURE_LEVEL, FLOOR, LEVEL, LINEAGE
 from kvstore.model.primitives import Level
 from kvstore.node.base.directory import bootstrap_of
 from kvstore.node.recovery.new_cluster import restore, verify
@@ -30,9 +30,9 @@ def _leave_signals_and_garbage_collection_alone(monkeypatch):
     monkeypatch.setattr(Server, "_set_up_process", lambda _: None)
 
 
-@pytest.mark.parametrize("hold", [None, DEADLINES])
+@pytest.mark.parametrize("hold", [None, FLOOR])
 async def test_a_restored_majority_has_the_highest_level_or_its_hold_when_it_is_ready(tmp_path, hold):
-    assert verify(BackupDisk(), OLD_BACKUP)[1].feature_level < DEADLINES
+    assert verify(BackupDisk(), OLD_BACKUP)[1].feature_level < LINEAGE
     *configs, _absent = configs_of(tmp_path, ["n1", "n2", "n3"], feature_level_max=hold)
     for config in configs:
         restore(OsDisk(), OLD_BACKUP, config.data_dir, bootstrap_of(config), random.Random(), without_auth=True)
@@ -41,6 +41,8 @@ async def test_a_restored_majority_has_the_highest_level_or_its_hold_when_it_is_
         for server in servers:
             await eventually(lambda node=server._node: node.ready() is None)
             assert server._node.machine.feature_level == (hold or LEVEL)
+            await server._node.write(commands.put(b"key", b""), level=Level.QUORUM, timeout_s=PATIENCE_S)
+            await eventually(lambda node=server._node: node.machine.restored_ms)  # it counts only after the rise
 
         host, port = servers[0]._protocols["http"].address
         async with AsyncClient(f"http://{host}:{port}") as client:
@@ -54,21 +56,6 @@ async def test_a_restored_majority_has_the_highest_level_or_its_hold_when_it_is_
         connection.writer.close()
         assert f"\nkv_feature_level {hold or LEVEL}\n" in metrics
         assert f"\nkv_feature_level_max {hold or 0}\n" in metrics
-
-
-async def test_the_time_of_a_restore_is_recorded_when_the_hold_ends(tmp_path):
-    (config,) = configs_of(tmp_path, ["n1"], feature_level_max=DEADLINES)
-    restore(OsDisk(), OLD_BACKUP, config.data_dir, bootstrap_of(config), random.Random(), without_auth=True)
-    async with serving(config) as (server,):
-        node = server._node
-        await eventually(lambda: node.ready() is None)
-        assert not node.machine.restored_ms
-
-        # Without an election, as when the last member with a hold is a follower.
-        node.announcements.own = node.announcements.own._replace(feature_level_max=None)
-        await eventually(lambda: node.machine.feature_level == LEVEL)
-        await node.write(commands.put(b"key", b""), timeout_s=PATIENCE_S)
-        assert node.machine.restored_ms
 
 
 async def write_as_a_newer_version(config, *, snapshot):

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -20,12 +21,15 @@ from kvcli.main import run
 from kvcluster.topology import free_ports
 from kvstore.config import load
 from kvstore.encryption.envelope import WrongKey
-from kvstore.model.features import COLLECTIONS, VALUE_STAMPS
+from kvstore.model.features import FLOOR
+from kvstore.node.leases.leases import LeaseKeeper
 from kvstore.server import Server
+from kvstore.state.effects.value_stamps import VALUE_STAMP_BYTES
 from kvstore.testing.cluster import silence_logs
 from tests.golden.releases import level_9, level_14
 from tests.golden.releases.clients import LONG_S, HttpClient, redis, wait_until
 from tests.golden.releases.make import AGE_S, KEYS, LATER_LEVELS, contents
+from tests.support.commands import kv
 from tests.support.servers.loop_clock import LoopClock
 
 RELEASES = Path(__file__).parents[2] / "golden" / "releases"
@@ -208,15 +212,16 @@ async def test_old_data_directory_keeps_its_contents(
         assert written["revision"] == recorded["revision"] + len(recorded["pending"]) + 1
         if "level_9" in recorded:
             arguments, observed = recorded["level_9"]
+            if version_of(stored.parent) < (0, 15):
+                # The EXPIRE that `observe` sends now adds a value stamp, which that release did not have.
+                observed["caches"][0]["bytes"] += VALUE_STAMP_BYTES
             assert level_9.observe(servers[0], redis_port, **arguments) == observed
 
-    # A higher level would turn the recorded leases of Redis keys into deadlines, at some point during the comparison.
-    hold = {"feature_level_max": COLLECTIONS} if "redis" in recorded else {}
-    if "level_9" in recorded and version_of(stored.parent) < (0, 15):
-        # The EXPIRE that `observe` sends would add a value stamp, which the recorded sizes do not include.
-        hold = {"feature_level_max": VALUE_STAMPS - 1}
+    if "redis" in recorded:
+        # This would turn the recorded leases of Redis keys into deadlines, at some point during the comparison.
+        monkeypatch.setattr(LeaseKeeper, "_write_missing_checkpoints", AsyncMock())
 
-    async with running_nodes(home, **key_settings(stored, tmp_path), **listen, **hold) as servers:
+    async with running_nodes(home, **key_settings(stored, tmp_path), **listen) as servers:
         await asyncio.to_thread(compare, servers)
 
 
@@ -369,3 +374,17 @@ async def test_old_data_directories_are_recovered_with_their_pending_writes(
     assert recorded["pending"]
     async with running_nodes(tmp_path / "new", **settings) as (server,):
         await asyncio.to_thread(assert_pending_writes_committed, server, recorded)
+
+
+@pytest.mark.parametrize("hold", [1, FLOOR - 1])
+def test_hold_below_the_floor_refuses_the_start_and_changes_no_data(hold, tmp_path):
+    directory = unpack(RELEASES / "0.19.0" / "journal", tmp_path) / "n1"
+    stored = {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+    assert load({"feature_level_max": hold}).feature_level_max == hold  # the stored plan of a host must still open
+
+    options = [f"--data-dir={directory}", "--listen=127.0.0.1:0", f"--feature-level-max={hold}"]
+    refused = kv("serve", *options)
+
+    assert refused.returncode == 2
+    assert f"feature_level_max is {hold}, but this release needs at least {FLOOR}" in refused.stderr
+    assert {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()} == stored

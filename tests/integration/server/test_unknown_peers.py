@@ -5,6 +5,7 @@ import json
 from typing import Any
 
 from kvstore.config import Address
+from kvstore.model.features import LEVEL
 from kvstore.model.membership import Configuration, Member
 from kvstore.node.membership.connections import Connections
 from kvstore.transport import framing
@@ -29,6 +30,7 @@ async def greet(port: int, name: str) -> framing.Greeting:
         incarnation=1,
         http="",
         address="127.0.0.1:1",
+        features=LEVEL,
     )
     writer.write(framing.encode_greeting(hello))
 

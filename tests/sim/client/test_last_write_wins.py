@@ -172,7 +172,7 @@ def add_balancer(hosts, endpoints):
     return name
 
 
-def wrong_endings(scenario, clients=CLIENTS, feature_level=None, rival=()):
+def wrong_endings(scenario, clients=CLIENTS, rival=()):
     """Run all sequences side by side. Returns those that end with a wrong value, and that value."""
     silence_logs()
     rng = random.Random(str(scenario))
@@ -181,8 +181,6 @@ def wrong_endings(scenario, clients=CLIENTS, feature_level=None, rival=()):
     cases = {f"app/k/{number}/": case for number, case in enumerate(product(clients, MOMENTS_S, SEQUENCES))}
 
     with closing(SimCluster(nodes, seed=str(scenario), settings=settings, segment_bytes=1 << 20)) as cluster:
-        if feature_level is not None:
-            cluster.feature_levels_max = dict.fromkeys(nodes, feature_level)
         hosts = HttpHosts(cluster)
         hosts.wires_to = {node: SimLoop(cluster.time, name=f"wire to {node}") for node in nodes}
         endpoints = start(cluster, scenario)
@@ -254,13 +252,7 @@ def test_last_write_of_one_of_two_clients_wins(scenario, rival):
 
 
 @pytest.mark.long
-def test_fast_clock_reverses_the_order_below_level_12():
-    assert wrong_endings(FAST_CLOCK, ["round robin"], feature_level=11)
-
-
-@pytest.mark.long
-def test_client_that_awaits_no_receipt_needs_level_12_and_one_node(monkeypatch):
+def test_client_that_awaits_no_receipt_needs_one_node(monkeypatch):
     monkeypatch.setattr(RepeatedWrites, "add", lambda *_: None)
     assert wrong_endings(STALLED_LEADER, ["default"]) == []
-    assert wrong_endings(STALLED_LEADER, ["default"], feature_level=11)
     assert wrong_endings(STALLED_LEADER, ["behind a balancer"])

@@ -9,7 +9,6 @@ from kvjepsen.mutants.rules import MUTANTS
 from kvstore.errors import MembersUnreachable
 from kvstore.model import commands, steps
 from kvstore.node import peer_api
-from kvstore.node.base.context import NodeContext
 from kvstore.transport.messages import Append, Call
 from tests.support.store.sim_deadlines import call
 from tests.support.store.sim_levels import ALL, leader_and_followers, three_nodes, value, values, write, write_one
@@ -108,15 +107,6 @@ def test_each_read_of_a_survey_keeps_its_own_deadline(cluster):
 
     short, long = cluster.run(start_reads(cluster, near, timeouts_s=[0.1, 3.0]))
     assert (type(short), short.missing, long.record.value) == (MembersUnreachable, (far,), b"old")
-
-
-def test_older_voter_gets_only_the_calls_that_it_knows(cluster, monkeypatch):
-    monkeypatch.setattr(NodeContext, "is_older_peer", lambda _self, name, _calls: name == "n2")
-    methods = record_calls(cluster, "n2")
-    write_one(cluster, "n2", b"k", b"new")
-
-    assert value(cluster, "n1", b"k", ALL) == b"new"
-    assert methods == ["drain", "inspect"]
 
 
 def test_every_voter_has_a_key_of_another_type_after_it_was_read(cluster):

@@ -19,7 +19,7 @@ from kvstore.node.hinted.handoff import Forwarder
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.workers import SimClusterWithWorkers
-from kvstore.transport.messages import CALLS, Append
+from kvstore.transport.messages import Append
 from tests.support.long_cases import long_except
 from tests.support.servers.etcd_server import b64
 from tests.support.servers.simulated_protocols import MovingClient
@@ -407,10 +407,7 @@ def hide_commits(node):
     node.engine.peer_message = receive_without_commit
 
 
-@pytest.mark.parametrize("has_older_leader", [False, True], ids=["current leader", "older leader"])
-def test_holder_that_cannot_apply_the_log_keeps_handing_off(site, monkeypatch, has_older_leader):
-    if has_older_leader:
-        monkeypatch.setattr("kvstore.node.hinted.handoff.HANDOFF_CALLS", CALLS + 1)
+def test_holder_that_cannot_apply_the_log_keeps_handing_off(site):
     site.delay_s = 0
     holder = site.cluster.node(site.holder)
     hide_commits(holder)

@@ -10,22 +10,22 @@ from kvstore import limits
 from kvstore.client import Put
 from kvstore.errors import BadRequest, IdempotencyConflict, NotAVoter, Unavailable, UpgradeIncomplete
 from kvstore.model import commands
-from kvstore.model.features import HINT_TTL, LEVEL
+from kvstore.model.features import HINT_TTL
 from kvstore.node.hinted.local_writes import LocalWrites
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.workers import SimClusterWithWorkers
 from tests.support.servers.simulated_site import Site
+from tests.support.store.old_levels import old_release
 from tests.support.store.sim_levels import NODES, ONE, isolate, others, run_until, running, three_nodes, write
 
 TTL_S = 5
 
 
 @contextmanager
-def started_site(kind=SimCluster, feature_level=LEVEL):
+def started_site(kind=SimCluster):
     silence_logs()
     with closing(kind(NODES, seed=1, segment_bytes=1 << 20)) as cluster, deterministic(cluster):
-        cluster.feature_levels_max = dict.fromkeys(NODES, feature_level)
         yield Site(cluster)
 
 
@@ -263,47 +263,54 @@ def level_of(cluster, name):
     return running(cluster, name).machine.feature_level
 
 
-def test_refusal_below_the_feature_level_names_the_upgrade():
-    with started_site(feature_level=HINT_TTL - 1) as site:
-        with pytest.raises(UpgradeIncomplete, match=r"needs feature level 14, and n\d is at 13: finish the upgrade"):
-            put(site)
-        assert redis(site, "SETEX k 5 1")[0].startswith("UPGRADEINCOMPLETE")
-        assert redis(site, "GET k", "SET k 1") == [None, b"OK"]
+@pytest.fixture
+def old_cluster():
+    """A stopped cluster whose release had no time to live at level ONE."""
+    silence_logs()
+    with closing(SimCluster(NODES, seed=1)) as cluster:
+        with old_release(cluster, HINT_TTL - 1):
+            pass
+        yield cluster
 
 
-def test_member_that_missed_the_rise_of_the_level_refuses_until_it_catches_up():
-    with closing(three_nodes(feature_level_max=HINT_TTL - 1)) as cluster:
-        cluster.feature_levels_max = {}
-        for name in NODES:
-            cluster.kill(name)
-        cluster.start_all()
-        run_until(cluster, lambda: bool(leader := cluster.leader()) and level_of(cluster, leader) == LEVEL)
-        behind = others(cluster.leader())[0]
-        isolate(cluster, behind)
+def test_lone_node_with_old_data_refuses_a_time_to_live_until_a_majority_runs(old_cluster):
+    old_cluster.start("n1")
+    old_cluster.run_for(2.0)
+    with pytest.raises(UpgradeIncomplete, match="needs feature level 14, and n1 is at 13: start a majority"):
+        put_directly(old_cluster, "n1")
 
-        with pytest.raises(UpgradeIncomplete, match="ask a node that is in contact with the leader"):
-            put_directly(cluster, behind)
-
-        cluster.network.heal_all()
-        cluster.run_for(1.0)
-        assert put_directly(cluster, behind).outcome == "pending"
+    old_cluster.start("n2")
+    old_cluster.run_for(2.0)
+    assert put_directly(old_cluster, "n1").outcome == "pending"
 
 
-def test_idle_follower_remembers_the_rise_of_the_level_through_a_crash():
-    with closing(three_nodes(feature_level_max=HINT_TTL - 1)) as cluster:
-        cluster.feature_levels_max = {}
-        for name in NODES:
-            cluster.kill(name)
-        cluster.start_all()
-        cluster.run_for(3.0)
-        follower = others(cluster.leader())[0]
+def test_member_that_missed_the_rise_of_the_level_refuses_until_it_catches_up(old_cluster):
+    cluster = old_cluster
+    cluster.start_all()
+    run_until(cluster, lambda: bool(leader := cluster.leader()) and level_of(cluster, leader) >= HINT_TTL)
+    behind = others(cluster.leader())[0]
+    isolate(cluster, behind)
 
-        for name in NODES:
-            cluster.kill(name)
-        cluster.start(follower)
-        cluster.run_for(1.0)
+    with pytest.raises(UpgradeIncomplete, match="ask a node that is in contact with the leader"):
+        put_directly(cluster, behind)
 
-        assert put_directly(cluster, follower).outcome == "pending"
+    cluster.network.heal_all()
+    cluster.run_for(1.0)
+    assert put_directly(cluster, behind).outcome == "pending"
+
+
+def test_idle_follower_remembers_the_rise_of_the_level_through_a_crash(old_cluster):
+    cluster = old_cluster
+    cluster.start_all()
+    cluster.run_for(3.0)
+    follower = others(cluster.leader())[0]
+
+    for name in NODES:
+        cluster.kill(name)
+    cluster.start(follower)
+    cluster.run_for(1.0)
+
+    assert put_directly(cluster, follower).outcome == "pending"
 
 
 def test_node_that_is_no_voter_does_not_blame_the_upgrade():
@@ -317,9 +324,12 @@ def test_node_that_is_no_voter_does_not_blame_the_upgrade():
             put_directly(cluster, "n4")
 
 
-def test_node_that_replays_its_log_does_not_blame_the_upgrade():
-    with closing(three_nodes(feature_level_max=HINT_TTL - 1)) as cluster:
-        node = running(cluster, "n1")
-        node._status.replay_end = node.machine.applied_index + 1
-        with pytest.raises(Unavailable, match="n1 is replaying its log"):
-            put_directly(cluster, "n1")
+def test_node_that_replays_its_log_does_not_blame_the_upgrade(old_cluster):
+    cluster = old_cluster
+    cluster.start("n1")
+    cluster.run_for(2.0)
+
+    node = running(cluster, "n1")
+    node._status.replay_end = node.machine.applied_index + 1
+    with pytest.raises(Unavailable, match="n1 is replaying its log"):
+        put_directly(cluster, "n1")

@@ -5,10 +5,11 @@ from contextlib import ExitStack, closing
 import pytest
 
 from kvstore.errors import UpgradeIncomplete, from_problem
-from kvstore.model import commands, steps, stream_actions
+from kvstore.model import commands, steps, stream_actions, txn_steps
 from kvstore.model.auth import USER_ADD
-from kvstore.model.features import DEADLINES, LEVEL, STREAMS
+from kvstore.model.features import FLOOR, LEVEL
 from kvstore.model.streams import pack_fields
+from kvstore.model.transactions import large_transaction
 from kvstore.node.node import Node
 from kvstore.raft.first_election import UNREACHABLE_AFTER_S
 from kvstore.testing import SimCluster
@@ -17,6 +18,7 @@ from kvstore.transport.interfaces import Peer
 from tests.support.store.sim_levels import NODES, others, run_until, running
 
 PUSH = commands.atomic_batch((), [steps.Push((b"list",), left=1, elements=(b"x",), only_if_present=0)])
+OF_LATEST_LEVEL = commands.with_token(large_transaction((), [txn_steps.Put(b"k", b"v", 0)], ()), b"name")
 WRITES_OF_LATER_LEVELS = (
     commands.set_setting("history_revisions_max", 500),
     commands.auth(USER_ADD, "ann", b""),
@@ -25,6 +27,7 @@ WRITES_OF_LATER_LEVELS = (
     commands.stream(b"events", stream_actions.Add(id=b"", event=pack_fields([b"v", b"1"]), trim=None, must_exist=0)),
     PUSH,
     commands.expire_keys(0),
+    OF_LATEST_LEVEL,
 )
 
 
@@ -124,19 +127,19 @@ def test_a_founding_member_that_never_comes_is_not_waited_for(new_cluster):
 
 @pytest.mark.parametrize("held", NODES)
 def test_a_hold_on_one_founding_member_caps_the_cluster_also_if_that_member_fails(new_cluster, held):
-    cluster = new_cluster(holds={held: STREAMS})
+    cluster = new_cluster(holds={held: FLOOR})
     cluster.start_all()
     run_until(cluster, cluster.linked)
 
     cluster.kill(held)
     cluster.run_for(3.0)
-    assert levels(cluster) == {STREAMS}
+    assert levels(cluster) == {FLOOR}
 
 
-def test_the_level_follows_the_lowest_hold(new_cluster):
-    cluster = started(new_cluster(holds={"n1": 1, "n2": STREAMS, "n3": DEADLINES}))
-    for name, level in (("n1", 1), ("n2", STREAMS), ("n3", DEADLINES)):
-        assert levels(cluster) == {level}
+def test_the_level_rises_when_the_last_hold_ends(new_cluster):
+    cluster = started(new_cluster(holds=dict.fromkeys(NODES, FLOOR)))
+    for name in NODES:
+        assert levels(cluster) == {FLOOR}
         restart(cluster, name)
     assert levels(cluster) == {LEVEL}
     assert cluster.converged()
@@ -144,15 +147,15 @@ def test_the_level_follows_the_lowest_hold(new_cluster):
 
 def test_a_refusal_names_the_members_that_are_old_held_or_unreachable(new_cluster, known_levels):
     names = (*NODES, "n4", "n5")
-    known_levels["n2"] = STREAMS
-    cluster = new_cluster(holds={"n2": STREAMS, "n3": STREAMS}, names=names)
+    known_levels["n2"] = FLOOR
+    cluster = new_cluster(holds={"n2": FLOOR, "n3": FLOOR}, names=names)
     cluster.priorities["n1"] = 100  # so that it leads
     started(cluster, names).kill("n4")
     cluster.run_for(1.0)
     assert cluster.leader() == "n1"
 
     with pytest.raises(UpgradeIncomplete) as refused:
-        execute(cluster, "n5", PUSH)
+        execute(cluster, "n5", OF_LATEST_LEVEL)
     error = refused.value
     assert error.detail.endswith("n2 must be upgraded; feature_level_max holds the level on n3; n4 cannot be reached")
     assert (error.missing, error.outcome, error.status) == (("n2", "n3", "n4"), "not_applied", 503)
@@ -160,20 +163,20 @@ def test_a_refusal_names_the_members_that_are_old_held_or_unreachable(new_cluste
 
 
 def test_the_level_waits_for_a_member_that_is_down_and_may_return_with_a_lower_one(new_cluster):
-    cluster = started(new_cluster(holds={"n1": DEADLINES}))
+    cluster = started(new_cluster(holds={"n1": FLOOR}))
     cluster.kill("n3")
     restart(cluster, "n1")
-    assert levels(cluster) == {DEADLINES}
+    assert levels(cluster) == {FLOOR}
 
-    restart(cluster, "n3", hold=DEADLINES)
-    assert levels(cluster) == {DEADLINES}
+    restart(cluster, "n3", hold=FLOOR)
+    assert levels(cluster) == {FLOOR}
 
     restart(cluster, "n3")
     assert levels(cluster) == {LEVEL}
 
 
 def test_an_open_connection_to_a_silent_member_is_no_announcement(new_cluster):
-    cluster = new_cluster(holds={"n1": DEADLINES})
+    cluster = new_cluster(holds={"n1": FLOOR})
     cluster.priorities["n2"] = 100  # so that it leads
     started(cluster).pause("n3")
     cluster.run_for(0.5)
@@ -185,12 +188,12 @@ def test_an_open_connection_to_a_silent_member_is_no_announcement(new_cluster):
 
     assert cluster.leader() == "n2"
     assert running(cluster, "n2").engine.peer("n3") is not None
-    assert levels(cluster) == {DEADLINES}
+    assert levels(cluster) == {FLOOR}
 
 
 def test_a_hold_below_the_level_in_force_changes_nothing(cluster):
     for name in NODES:
-        restart(cluster, name, hold=1)
+        restart(cluster, name, hold=FLOOR)
 
     for op in WRITES_OF_LATER_LEVELS:
         execute(cluster, "n1", op)
@@ -198,7 +201,7 @@ def test_a_hold_below_the_level_in_force_changes_nothing(cluster):
 
 
 def test_a_new_leader_does_not_refuse_what_its_unapplied_entries_allow(new_cluster):
-    cluster = new_cluster(holds={"n1": 1})
+    cluster = new_cluster(holds={"n1": FLOOR})
     cluster.priorities["n2"] = 100  # so that it leads
     started(cluster).kill("n1")
     cluster.feature_levels_max.clear()
@@ -209,19 +212,19 @@ def test_a_new_leader_does_not_refuse_what_its_unapplied_entries_allow(new_clust
     cluster.power_off("n2")  # its followers have the entry that raises the level, but not its commit
     run_until(cluster, lambda: cluster.leader() is not None)
 
-    assert running(cluster, cluster.leader()).machine.feature_level == 1, "it should not have applied its log yet"
-    assert execute(cluster, cluster.leader(), PUSH).result.version
+    assert running(cluster, cluster.leader()).machine.feature_level == FLOOR, "it should not have applied its log yet"
+    assert execute(cluster, cluster.leader(), OF_LATEST_LEVEL).result.revision
 
 
 def test_a_joining_member_holds_the_level_and_one_that_never_starts_does_not(new_cluster):
-    cluster = started(new_cluster(holds={"n1": STREAMS, "n4": DEADLINES}, spares=["n4", "n5"]))
+    cluster = started(new_cluster(holds={"n1": FLOOR, "n4": FLOOR}, spares=["n4", "n5"]))
     cluster.start("n4")
     for name in ("n4", "n5"):
         cluster.run(cluster.call("n2", lambda node, name=name: node.add_member(name, f"{name}:8481", timeout_s=3.0)))
         cluster.run_for(2.0)
 
     restart(cluster, "n1")
-    assert levels(cluster) == {DEADLINES}
+    assert levels(cluster) == {FLOOR}
 
     restart(cluster, "n4")
     assert levels(cluster) == {LEVEL}

@@ -93,8 +93,14 @@ def test_receipt_of_a_killed_node_is_refused_at_once(cluster):
     assert isinstance(receipt.exception(), MembersUnreachable)
 
 
-def test_write_without_a_ticket_gets_the_response_that_waited_for_a_redial():
-    with closing(LinkedCluster(3, round_trip_s=ROUND_TRIP_S, feature_level=12)) as cluster:
+@pytest.fixture
+def without_tickets(monkeypatch):
+    """Followers issue none, as when they have not applied the rise of the feature level yet."""
+    monkeypatch.setattr("kvstore.node.writes.tickets.IssuedTickets.issue", lambda _self, _count: None)
+
+
+def test_write_without_a_ticket_gets_the_response_that_waited_for_a_redial(without_tickets):
+    with closing(LinkedCluster(3, round_trip_s=ROUND_TRIP_S)) as cluster:
         leader, follower, _ = cluster.voters
         cluster.network.reset_dialed(leader, follower)
         cluster.run_for(0.2 * ROUND_TRIP_S)
@@ -102,8 +108,8 @@ def test_write_without_a_ticket_gets_the_response_that_waited_for_a_redial():
         assert cluster.run(cluster.try_request(follower, "put")) is None
 
 
-def test_redial_ends_no_call_that_began_after_it():
-    with closing(LinkedCluster(3, round_trip_s=ROUND_TRIP_S, feature_level=12)) as cluster:
+def test_redial_ends_no_call_that_began_after_it(without_tickets):
+    with closing(LinkedCluster(3, round_trip_s=ROUND_TRIP_S)) as cluster:
         leader, follower, _ = cluster.voters
         cluster.network.forget(leader, follower)
         cluster.tasks.start(cluster.try_request(follower, "get"))

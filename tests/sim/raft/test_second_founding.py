@@ -5,6 +5,7 @@ from contextlib import closing
 import pytest
 
 from kvstore.errors import NoQuorum
+from kvstore.model.lineage import began_ms
 from kvstore.model.primitives import Level
 from kvstore.node.membership.connections import ANOTHER_FOUNDING
 from kvstore.testing.invariants import Invariants
@@ -117,7 +118,7 @@ def test_members_of_two_foundings_leave_each_other_alone(cluster, first_writes, 
     [None, Lineage("c", began_ms=0), Lineage("c", began_ms=1)],
     ids=["no lineage", "unrecorded founding", "other founding"],
 )
-def test_removal_that_an_older_version_reports_for_another_founding_is_ignored(cluster, lineage):
+def test_removal_that_is_reported_for_another_founding_is_ignored(cluster, lineage):
     cluster.found()
     cluster.partition(["n3"], EMPTIED)
     cluster.run_for(1.0)
@@ -126,12 +127,11 @@ def test_removal_that_an_older_version_reports_for_another_founding_is_ignored(c
     assert not cluster.node("n3").fence.removed
 
 
-def test_leader_refutes_a_report_that_could_not_be_checked(cluster):
-    cluster.feature_levels_max["n1"] = 11
+def test_leader_refutes_a_report_of_a_removal(cluster):
     cluster.found()
 
     async def report(node):
-        node.peer_reports_unlisted(index=1_000, lineage=None)
+        node.peer_reports_unlisted(index=1_000, lineage=Lineage("c", began_ms(node.machine.settings)))
 
     cluster.partition(["n3"], EMPTIED)
     cluster.run_for(1.0)

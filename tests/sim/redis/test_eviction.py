@@ -1,18 +1,15 @@
 """Eviction in a cluster: reads at a follower, the upgrade, and the simulator's check."""
 
 import asyncio
-from contextlib import closing
 
 import pytest
 
 from kvjepsen.simulator.workloads.eviction import EvictionWorkload
-from kvstore.errors import UpgradeIncomplete
 from kvstore.model import commands, steps
 from kvstore.model.primitives import Level
 from kvstore.model.settings import EVICT_ANY
 from kvstore.redis.cache_reads import CacheReads
 from kvstore.state.effects import eviction_policies
-from kvstore.testing import SimCluster
 from tests.support.long_cases import long_after
 from tests.support.store.sim_deadlines import call
 from tests.support.store.sim_levels import NODES, leader_and_followers, running, values
@@ -55,15 +52,6 @@ def test_idle_leader_classifies_and_evicts_keys_without_deadlines(cluster, monke
     bound(cluster)
     cluster.run_for(1.0)
     assert [len(running(cluster, name).machine) for name in NODES] == [11] * 3
-
-
-def test_second_policy_is_refused_while_the_level_is_held():
-    with closing(SimCluster(NODES)) as cluster:
-        cluster.feature_levels_max["n2"] = 8
-        cluster.start_all()
-        cluster.run_for(3.0)
-        with pytest.raises(UpgradeIncomplete):
-            bound(cluster)
 
 
 @pytest.mark.parametrize(

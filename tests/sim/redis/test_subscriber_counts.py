@@ -4,8 +4,6 @@ import random
 
 import pytest
 
-from kvstore.model import features
-from kvstore.node.base.calls import Calls
 from kvstore.node.gossip.subscriber_reports import (
     SUBSCRIBERS_REFRESH_S_MAX,
     SUBSCRIBERS_REPORT_ITEMS_MAX,
@@ -179,16 +177,3 @@ def test_table_of_another_member_is_bounded(cluster, monkeypatch):
 
     subscribe(cluster, "n1", in_worker=False, count=0, channels=channels)
     assert counted(cluster, "n2", refresh=True) == 0
-
-
-def test_older_members_get_no_calls(cluster, monkeypatch):
-    methods = []
-    send = Calls.call
-    monkeypatch.setattr(Calls, "call", lambda *args, **options: methods.append(args[2].name) or send(*args, **options))
-    monkeypatch.setattr(features, "SUBSCRIBER_COUNTS", features.LEVEL + 1)
-
-    subscribe(cluster, "n1", in_worker=False, count=1)
-    cluster.run_for(2.0)
-
-    assert [counted(cluster, name, refresh=True) for name in NODES] == [1, 0, 0]
-    assert not [method for method in methods if "subscribers" in method]

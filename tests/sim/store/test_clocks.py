@@ -20,6 +20,7 @@ from kvstore.state.ordering.clock_steps import AGE_TRIM_PAUSE_MS
 from kvstore.testing.cluster import SIM_SETTINGS, SimCluster
 from kvstore.testing.loop import EPOCH_MS
 from tests.support.long_cases import long_except
+from tests.support.store.old_levels import old_release
 from tests.support.store.sim_levels import (
     ALL,
     NODES,
@@ -32,7 +33,6 @@ from tests.support.store.sim_levels import (
     receipt,
     run_until,
     running,
-    three_nodes,
     value,
     write,
     write_one,
@@ -174,15 +174,15 @@ def test_restart_with_clocks_ahead_keeps_idempotency_keys(cluster):
     assert idempotent_write(cluster) == 2
 
 
-@pytest.mark.parametrize("level", [CLOCK_STEPS - 1, LEVEL])
-def test_a_restart_below_the_level_of_clock_steps_makes_one_unless_the_level_is_held(level):
-    with closing(three_nodes(feature_level_max=1)) as cluster:
-        idempotent_write(cluster)
+def test_an_upgrade_from_below_the_level_of_clock_steps_makes_one():
+    with closing(SimCluster(NODES, seed=1)) as cluster:
+        with old_release(cluster, CLOCK_STEPS - 1):
+            idempotent_write(cluster)
 
-        cluster.feature_levels_max = dict.fromkeys(NODES, level)
         restart_all(cluster, SIX_HOURS_MS)
         assert abs(log_time_error_ms(cluster) - SIX_HOURS_MS) < 1_500
-        assert (leader_machine(cluster).feature_level, has_stepped(cluster)) == (level, level >= CLOCK_STEPS)
+        assert (leader_machine(cluster).feature_level, has_stepped(cluster)) == (LEVEL, True)
+        assert idempotent_write(cluster) == 1
 
 
 def test_a_rolling_restart_of_an_idle_cluster_makes_no_clock_step(cluster):

@@ -8,6 +8,7 @@ from kvstore.model.features import DEADLINES, LEVEL
 from kvstore.node.leases.expiry import EXPIRY_CLOCK_LOG_S
 from kvstore.testing import SimCluster
 from tests.support.long_cases import long_except
+from tests.support.store.old_levels import old_release
 from tests.support.store.sim_deadlines import call, lease_remaining_s, remaining_s, set_keys
 from tests.support.store.sim_levels import (
     NODES,
@@ -235,25 +236,23 @@ def test_long_lease_survives_an_outage_that_blocks_renewal(cluster):
     assert call(cluster, lambda node: node.keep_alive([lease], timeout_s=2.0)) == [5_000]
 
 
-def test_ttl_leases_become_deadlines_once_every_member_supports_deadlines(request, monkeypatch):
+def test_ttl_leases_become_deadlines_after_an_upgrade(request, monkeypatch):
     monkeypatch.setattr("kvstore.node.leases.leases.LEASES_CHECKPOINTED_AT_ONCE_MAX", 7)
     cluster = SimCluster(NODES)
     request.addfinalizer(cluster.close)
     cluster.priorities["n1"] = 100
-    cluster.feature_levels_max["n2"] = DEADLINES - 1
+    with old_release(cluster, DEADLINES - 1):
+        run_until(cluster, lambda: cluster.leader() == "n1")
+        set_keys(cluster, HOUR_MS, *(b"__db1__:%d" % number for number in range(20)))
+        machine = running(cluster, "n1").machine
+        assert (machine.feature_level, len(machine.leases)) == (DEADLINES - 1, 20)
+
     cluster.start_all()
-    run_until(cluster, lambda: cluster.leader() == "n1")
-
-    due = set_keys(cluster, HOUR_MS, *(b"__db1__:%d" % number for number in range(20)))
-    cluster.run_for(3.0)
-    machine = running(cluster, "n1").machine
-    assert (machine.feature_level, len(machine.leases)) == (DEADLINES - 1, 20)
-
-    cluster.kill("n2")
-    cluster.feature_levels_max.clear()
-    cluster.start("n2")
+    run_until(cluster, lambda: cluster.leader() is not None)
+    due = cluster.time.now + HOUR_MS / 1_000  # a new leader restarts the leases
     cluster.run_for(4.0)
 
+    machine = running(cluster, "n1").machine
     assert (machine.feature_level, len(machine.leases), machine.deadlines.key_count) == (LEVEL, 0, 20)
     assert remaining_s(cluster, b"__db1__:0", "n2") == pytest.approx(due - cluster.time.now, abs=0.1)
     assert cluster.converged()

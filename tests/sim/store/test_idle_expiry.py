@@ -7,7 +7,6 @@ import pytest
 
 from kvstore.errors import Overloaded, StorageFull
 from kvstore.model import commands, stream_actions
-from kvstore.model.features import DEADLINES
 from kvstore.model.settings import IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_WINDOW_MS, SESSION_WINDOW_MS
 from kvstore.model.streams import pack_fields
 from kvstore.node.leases import idle_expiry
@@ -18,11 +17,9 @@ from tests.support.store.sim_levels import leader_and_followers, running, write,
 WINDOW_S = 3
 
 
-def single_node(feature_level_max=None):
+def single_node():
     silence_logs()
     cluster = SimCluster(["n1"], segment_bytes=32 << 10)
-    if feature_level_max is not None:
-        cluster.feature_levels_max["n1"] = feature_level_max
     cluster.start_all()
     cluster.run_for(2.0)
 
@@ -127,10 +124,3 @@ def test_cluster_with_steady_writes_gets_no_further_entries():
         for number in range(20):
             write(cluster, "n1", b"key", b"1", idempotency_token=b"%d" % number)
             assert entries_within(cluster, 0.4) == 0
-
-
-@pytest.mark.parametrize(("level", "entries"), [(DEADLINES - 1, 0), (DEADLINES, 1)])
-def test_entry_is_proposed_only_if_all_members_know_its_operation(level, entries):
-    with single_node(level) as cluster:
-        write(cluster, "n1", b"key", b"1", idempotency_token=b"name")
-        assert entries_within(cluster, WINDOW_S + 2) == entries

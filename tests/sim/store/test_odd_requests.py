@@ -23,7 +23,7 @@ from kvjepsen.simulator.redis.environment import deterministic
 from kvstore.auth import passwords
 from kvstore.model import commands
 from kvstore.model.auth import ROOT, USER_PASSWORD
-from kvstore.model.features import LEVEL
+from kvstore.model.features import FLOOR, LEVEL
 from kvstore.node.admission import gate
 from kvstore.node.node import Node
 from kvstore.node.store import BackupPending
@@ -209,22 +209,22 @@ def test_random_requests(seed):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("level", range(2, LEVEL))
-def test_random_requests_at_followers_and_workers_during_an_upgrade(level):
-    kind = SimClusterWithWorkers if level % 2 else SimCluster
-    with checked_run(level, level=level, names=("n1", "n2", "n3"), kind=kind) as driver:
+@pytest.mark.parametrize("seed", range(2, 15))
+def test_random_requests_at_followers_and_workers_during_an_upgrade(seed):
+    kind = SimClusterWithWorkers if seed % 2 else SimCluster
+    with checked_run(seed, level=FLOOR, names=("n1", "n2", "n3"), kind=kind) as driver:
         driver.send_random(700)
         driver.start(LEVEL)
         driver.send_random(300)
 
 
 def test_each_odd_value_in_requests_that_stopped_earlier_releases():
-    with checked_run(seed=0, level=6) as driver:
+    with checked_run(seed=0) as driver:
         assert not driver.sweep(["POST /v1/auth/roles", "POST /v3/auth/role/grant", "INCR"], tries=40)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("level", [6, LEVEL])
+@pytest.mark.parametrize("level", [FLOOR, LEVEL])
 @pytest.mark.parametrize("part", range(8))
 def test_each_odd_value_in_each_field(level, part):
     with checked_run(part, level=level) as driver:

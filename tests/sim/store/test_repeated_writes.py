@@ -10,6 +10,7 @@ from kvstore.client.transport import Request
 from kvstore.errors import IdempotencyConflict, KvError, Overloaded, PreconditionFailed, StorageFull
 from kvstore.model import commands, steps
 from kvstore.model.auth import USER_PASSWORD, USER_ROTATE
+from kvstore.model.features import LEVEL
 from kvstore.model.idempotency import op_digest
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
@@ -154,8 +155,9 @@ def test_reused_idempotency_key_is_a_conflict_even_after_the_password_was_replac
             send_named(store, route, first | difference)
 
 
-def test_below_level_12_results_hold_no_password_and_the_current_one_is_compared():
-    with TableStore(feature_level=11) as store:
+def test_retry_of_a_result_that_holds_no_password_is_compared_with_the_current_one(monkeypatch):
+    monkeypatch.setattr("kvstore.state.effects.operations.STORED_PASSWORD_CHANGES", LEVEL + 1)  # as old releases stored
+    with TableStore() as store:
         store.run(call.add_user("u", None))
         assert send_named(store, SET_PASSWORD, ROTATION) == send_named(store, SET_PASSWORD, ROTATION)
         assert store.cluster.node(store.leader).machine._contents.idempotency_keys._bytes == 0

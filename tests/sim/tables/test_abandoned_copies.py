@@ -182,7 +182,7 @@ def test_copy_undoes_nothing_with_auth(route, row, later):
 
 
 @pytest.mark.parametrize(("route", "row"), UNNAMED.items(), ids=row_id)
-def test_write_whose_name_the_cluster_would_ignore_is_sent_once(route, row):
+def test_write_that_takes_no_name_is_sent_once(route, row):
     with TableStore() as store:
         HeldCopy(store, route)
         assert isinstance(store.run(row), ConnectionLost)

@@ -188,7 +188,7 @@ def test_busy_node_keeps_room_for_the_reads_of_its_peers(cluster, monkeypatch):
 
     cluster.run(cluster.call("n1", occupy_slots))
 
-    for method in (peer_api.LAST_HINT, peer_api.SINGLE_WRITE, peer_api.WRITES):
+    for method in (peer_api.LAST_HINT, peer_api.WRITES):
         assert_fails(cluster, "n1", call("n2", method), "overloaded", "not_applied")
     assert cluster.run(cluster.call("n1", get(ALL))).record is None
 

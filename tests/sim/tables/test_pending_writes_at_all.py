@@ -12,7 +12,6 @@ from kvjepsen.simulator.redis.environment import deterministic
 from kvstore.client import Delete, Get, KeyPart, txn
 from kvstore.errors import BadRequest
 from kvstore.http.routes import ROUTES
-from kvstore.model.features import DELETE_MARKS, LEVEL, NAMED_ADMINISTRATION
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.testing import SimCluster
 from tests.support.servers.simulated_site import REDIS_REQUESTS, Site
@@ -61,9 +60,9 @@ def slow_handoff(monkeypatch):
     monkeypatch.setattr(Forwarder, "_send", delayed)
 
 
-@pytest.fixture(scope="module", params=[LEVEL, NAMED_ADMINISTRATION - 1])
-def store(request):
-    with TableStore(nodes=3, feature_level=request.param) as store:
+@pytest.fixture(scope="module")
+def store():
+    with TableStore(nodes=3) as store:
         store.cluster.run_for(1.0)
         yield store
 
@@ -95,8 +94,7 @@ LISTING = ("FLUSHDB", "FLUSHALL", "MULTI; FLUSHDB; EXEC", "MULTI; KEYS *; SET x 
 @pytest.mark.parametrize(
     "requests", [LISTING, pytest.param(REDIS_REQUESTS, marks=pytest.mark.long)], ids=["listing", "all"]
 )
-@pytest.mark.parametrize("feature_level", [LEVEL, DELETE_MARKS - 1])
-def test_redis_command_follows_the_pending_write(requests, feature_level):
+def test_redis_command_follows_the_pending_write(requests):
     def send(site, connection, text):
         return site.run(connection.request(*(tuple(command.split()) for command in text.split(";"))))
 
@@ -107,7 +105,6 @@ def test_redis_command_follows_the_pending_write(requests, feature_level):
         return repr(send(site, connection, f"{request}; MGET k x"))
 
     cluster = SimCluster(NODES, seed=1, segment_bytes=1 << 20)
-    cluster.feature_levels_max = dict.fromkeys(NODES, feature_level)
     with deterministic(cluster):
         site = Site(cluster)
         connection = site.run(site.protocols.connect(site.other))

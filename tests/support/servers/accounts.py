@@ -7,7 +7,6 @@ from kvstore.auth import Authenticator, passwords, tokens
 from kvstore.auth.tokens import ShortToken
 from kvstore.model import commands
 from kvstore.model.auth import AUTH_ENABLE, ROLE_ADD, ROLE_GRANT, USER_ADD, USER_GRANT, VERBS
-from kvstore.model.features import LEVEL
 from kvstore.model.primitives import prefix_end
 from tests.support.servers.memory_store import MemoryStore
 
@@ -22,8 +21,8 @@ class Accounts:
     Its users are root, `nobody` (without a role), and one user for each permission on a/, such as `r-read`.
     """
 
-    def __init__(self, level: int = LEVEL) -> None:
-        self.store = MemoryStore(level)
+    def __init__(self) -> None:
+        self.store = MemoryStore()
         self.gate = Authenticator(self.store)
         self.store.apply(commands.put(b"a/1", b"1"))
         self.store.apply(commands.put(b"b/1", b"theirs"))

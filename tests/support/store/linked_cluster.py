@@ -18,7 +18,6 @@ class LinkedCluster(SimCluster):
         seed: int | str = 0,
         round_trip_s: float = 0.002,
         spares: Sequence[str] = (),
-        feature_level: int | None = None,
         **settings: float,
     ) -> None:
         silence_logs()
@@ -27,8 +26,6 @@ class LinkedCluster(SimCluster):
         self.network.delay_s = (0.5 * round_trip_s, 0.55 * round_trip_s)
         self.sync_s = dict.fromkeys(names, 0.005)
         self.periodic_checks = True
-        if feature_level is not None:
-            self.feature_levels_max = dict.fromkeys(names, feature_level)
 
         self.start_all()
         self.run_for(1.0 + 30 * round_trip_s)

@@ -20,12 +20,10 @@ QUORUM = Level.QUORUM
 ALL = Level.ALL
 
 
-def three_nodes(seed: int = 1, *, feature_level_max: int | None = None) -> SimCluster:
+def three_nodes(seed: int = 1) -> SimCluster:
     """Start a three-node cluster, and run it until it has had time to elect a leader."""
     silence_logs()
     cluster = SimCluster(NODES, seed=seed)
-    if feature_level_max is not None:
-        cluster.feature_levels_max = dict.fromkeys(NODES, feature_level_max)
     cluster.start_all()
     cluster.run_for(2.0)
     return cluster

@@ -20,8 +20,8 @@ from kvstore.etcd.proto.rpc_pb2 import (
 from kvstore.etcd.records import LEASES_FROM
 from kvstore.etcd.transactions import Plan
 from kvstore.model import commands, txn_steps
-from kvstore.model.commands import Command, Op
-from kvstore.model.operations import is_well_formed, required_level
+from kvstore.model.commands import Command, LargeTxn, Op
+from kvstore.model.operations import is_well_formed
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import OpResult, TxnAnswer
 from kvstore.model.transactions import transaction, unpack_results
@@ -231,15 +231,15 @@ def test_each_branch_accepts_128_requests() -> None:
     assert [each.response_range.kvs[0].key for each in again.responses] == keys
 
 
-def test_only_transactions_beyond_old_limits_need_level_7() -> None:
-    def level(*requests: RequestOp) -> int:
+def test_only_transactions_beyond_the_ordinary_limits_are_large() -> None:
+    def is_large(*requests: RequestOp) -> bool:
         op = Plan(TxnRequest(success=requests)).transaction
         assert is_well_formed(op)
-        return required_level(op)
+        return type(op) is LargeTxn
 
     puts = [put(b"%d" % number) for number in range(127)]
-    assert (level(put(b"a", bytes(1 << 20))), level(*puts, put(b"a"))) == (1, 1)
-    assert (level(put(b"a", bytes((1 << 20) + 1))), level(*puts, put(b"a", prev_kv=True))) == (7, 7)
+    assert (is_large(put(b"a", bytes(1 << 20))), is_large(*puts, put(b"a"))) == (False, False)
+    assert (is_large(put(b"a", bytes((1 << 20) + 1))), is_large(*puts, put(b"a", prev_kv=True))) == (True, True)
     assert not is_well_formed(transaction((), [txn_steps.Put(b"a", bytes((1 << 20) + 1), lease=0)], ()))
 
 

@@ -43,7 +43,6 @@ def execute(query, machine, deadline=math.inf):
         partial(keys.listing, b"", None, FIRST, COUNT),
         partial(keys.dump, b"", None, Cursor(FIRST), COUNT, {}),
         partial(keys.usage, b"", None, FIRST, 1, 1),
-        partial(keys.next_to_delete, commands.DeleteKeys(b"", None, COUNT, COUNT * VALUE_BYTES)),
         partial(queries.key_range, b"", None, limit=COUNT),
         partial(queries.key_names, b"", None, limit=COUNT, after=None, revision=None),
         partial(queries.leases),

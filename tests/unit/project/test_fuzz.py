@@ -48,7 +48,7 @@ RECORDED_MESSAGES = (
     m.VoteReply(term=7, granted=True, pre=False),
     m.SnapshotChunk(term=7, seq=1, index=9, index_term=6, offset=0, size=10, data=b"0123456789"),
     m.TimeoutNow(term=7),
-    m.Call(id=1, method="write", body=[b"k", b"v"]),
+    m.Call(id=1, method="writes", body=[b"k", b"v"]),
     m.Return(id=1, body=[1], error=None),
 )
 

@@ -5,17 +5,17 @@ import asyncio
 import pytest
 
 from kvstore.errors import Forbidden
-from kvstore.model import commands, features
-from kvstore.model.auth import ALL_VERBS, CONSUME, ROLE_GRANT, USER_REVOKE
-from kvstore.model.operations import required_level
+from kvstore.model import commands
+from kvstore.model.auth import USER_REVOKE
+from kvstore.model.idempotency import user_scoped_key
 from kvstore.service.store import Store
 from kvstore.state.machine import Machine
 from tests.support.servers.accounts import Accounts
 
 
 @pytest.fixture
-def accounts(request):
-    accounts = Accounts(getattr(request, "param", features.LEVEL))
+def accounts():
+    accounts = Accounts()
     for user in ("shop", "mail"):
         accounts.add_user(user, user, ["write", "delete", "lease"], user.encode())
     yield accounts
@@ -25,6 +25,10 @@ def accounts(request):
 async def write(accounts, user, op):
     store = Store(accounts.store, accounts.gate, accounts.gate.caller(f"Bearer {accounts.token(user)}", None))
     return (await store.write(op, timeout_s=60)).result
+
+
+def grant_without_owner(accounts, name=None):
+    return accounts.store.apply(commands.checked(commands.grant(60_000, name), accounts.store.auth.revision))
 
 
 async def lease_with_keys_of_both(accounts):
@@ -49,27 +53,19 @@ async def test_only_the_owner_revokes_a_lease_with_keys_of_others_also_after_a_s
     assert accounts.store.machine.leases.owner(lease) is None
 
 
-@pytest.mark.parametrize("accounts", [features.LEASE_OWNERS - 1], indirect=True)
-async def test_lease_from_before_the_upgrade_has_no_owner(accounts):
-    lease = await lease_with_keys_of_both(accounts)
+async def test_lease_that_an_old_release_has_granted_has_no_owner(accounts):
+    lease = grant_without_owner(accounts).revision
+    for user in ("shop", "mail"):
+        await write(accounts, user, commands.put(user.encode(), b"", lease=lease))
     assert accounts.store.machine.leases.rows() == [(lease, 60_000)]
 
-    accounts.store.raise_level(features.LEASE_OWNERS)
     with pytest.raises(Forbidden):
         await write(accounts, "shop", commands.revoke(lease))
 
 
-@pytest.mark.parametrize("accounts", [features.LEASE_OWNERS - 1], indirect=True)
 async def test_grant_that_is_repeated_after_the_upgrade_returns_the_same_lease(accounts):
-    first = await write(accounts, "shop", commands.grant(60_000, b"once"))
-    accounts.store.raise_level(features.LEASE_OWNERS)
+    first = grant_without_owner(accounts, user_scoped_key("shop", b"once"))
     assert (await write(accounts, "shop", commands.grant(60_000, b"once"))).revision == first.revision
-
-
-def test_owners_and_narrow_verbs_stay_out_of_the_log_of_older_clusters():
-    assert required_level(commands.GrantTo(60_000, "shop")) == 9
-    assert required_level(commands.auth(ROLE_GRANT, "shop", CONSUME, b"", None)) == 9
-    assert required_level(commands.auth(ROLE_GRANT, "shop", ALL_VERBS, b"", None)) == features.AUTH
 
 
 async def test_revocation_is_authorized_only_after_the_node_has_caught_up(accounts):

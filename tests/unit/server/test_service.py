@@ -43,7 +43,6 @@ OPEN_TO_ALL_USERS = {
     "remaining_ms": (([1],), {}),
     "cluster": ((), {}),
     "check_session": ((1,), {}),
-    "has_feature_level": ((1,), {}),
 }
 
 

@@ -25,7 +25,7 @@ from kvstore.model.auth import (
 )
 from kvstore.model.commands import Op, UnknownCommand, checked, compact, expire, grant, put, set_setting
 from kvstore.model.features import FEATURE_LEVEL, LEVEL
-from kvstore.model.operations import frees_room, is_well_formed, op_bytes, required_level, within_limits
+from kvstore.model.operations import frees_room, is_well_formed, op_bytes, within_limits
 from kvstore.model.results import APPLIED, AUTH_NOT_FOUND, AUTH_OLD, AUTH_REFUSED, INVALID, OpResult
 from kvstore.state.machine import Machine
 from kvstore.state.snapshots.snapshot import CorruptSnapshot
@@ -322,7 +322,6 @@ def test_wrapping_an_operation_with_its_auth_revision_preserves_its_properties()
     assert not frees_room(op)
     assert op_bytes(op) > op_bytes(op.op)
     assert not within_limits(checked(put(b"k" * 5_000, b"v"), 7))
-    assert required_level(op) == required_level(commands.auth(AUTH_DISABLE)) == 3
     assert checked(op, 8) is op
     assert checked(put(b"k", b"v"), 0) == put(b"k", b"v")
 

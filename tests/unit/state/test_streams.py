@@ -4,14 +4,13 @@ import random
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from kvstore.errors import StreamFull
 from kvstore.model import stream_actions
 from kvstore.model.commands import OP_CONSUME, OP_PUT, OP_STREAM, OP_TXN, Op, consume, delete, put, stream, with_token
-from kvstore.model.features import CONSUMER_EVICTION, LEVEL, STREAMS
+from kvstore.model.features import CONSUMER_EVICTION, LEVEL
 from kvstore.model.idempotency import user_scoped_key
-from kvstore.model.operations import is_well_formed, required_level, within_limits
+from kvstore.model.operations import is_well_formed, within_limits
 from kvstore.model.results import (
     APPLIED,
     EVENT_ID_LOW,
@@ -285,7 +284,6 @@ def test_event_is_atomic_with_its_transaction() -> None:
     absent = (TARGET_EXISTS, b"k", EQUAL, 0)
     body = stream(STREAM, stream_actions.Add(id=b"", event=pack_fields([b"f", b"v"]), trim=None, must_exist=0))
     op = wire.typed((OP_TXN, [absent], [(OP_PUT, b"k", b"v", 0), body], ()))
-    assert required_level(op) == STREAMS
 
     first = apply_op(machine, op, at=5)
     second = apply_op(machine, op, at=6)
@@ -377,11 +375,6 @@ def test_missing_stream_or_group_and_duplicate_group_are_reported() -> None:
 )
 def test_malformed_stream_operations_are_rejected(op: Any) -> None:
     assert not wire.is_accepted(op)
-
-
-def test_consume_takes_an_idempotency_key_from_level_11() -> None:
-    op = consume(STREAM, stream_actions.ReadNew(b"g", b"c", count=1, bytes_max=0, no_ack=0))
-    assert (required_level(op), required_level(replace(op, token=b"once"))) == (6, 11)
 
 
 def random_op(rng: random.Random) -> Op:

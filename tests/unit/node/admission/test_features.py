@@ -6,13 +6,11 @@ import pytest
 
 from kvstore.errors import UnknownFeatureLevel
 from kvstore.model import txn_steps
-from kvstore.model.auth import USER_ADD
-from kvstore.model.commands import auth, checked, open_session, put, set_setting
-from kvstore.model.features import FEATURE_LEVEL, LEVEL, USER_SCOPES
-from kvstore.model.idempotency import user_scoped_key
+from kvstore.model.commands import ConfirmOffset, checked, put, set_setting, with_token
+from kvstore.model.features import FEATURE_LEVEL, FLOOR, LEVEL
 from kvstore.model.operations import is_well_formed, required_level, within_limits
 from kvstore.model.settings import CLUSTER_SETTING_BOUNDS, default_settings, with_defaults
-from kvstore.model.transactions import EQUAL, LESS, TARGET_CHANGE, TARGET_MOD_REVISION, transaction
+from kvstore.model.transactions import large_transaction
 from kvstore.state.machine import Machine
 from kvstore.transport import framing
 from tests.support.store import wire
@@ -21,21 +19,11 @@ from tests.support.store.machines import apply, load
 OLD_HELLO = ["hello", 1, "cluster", "n2", "identity", 3, "http://x", "x:1", True]
 
 
-def test_comparison_in_any_position_may_require_a_feature_level() -> None:
-    old = txn_steps.Comparison(TARGET_MOD_REVISION, b"k", EQUAL, 0)
-    new = txn_steps.Comparison(TARGET_CHANGE, b"k", LESS, 1)
-    assert required_level(transaction([old], then=[txn_steps.Delete(b"k")], otherwise=())) == 1
-    assert required_level(transaction([old, new], then=(), otherwise=())) == 4
-    assert required_level(transaction([old], then=(), otherwise=[txn_steps.Nested((new,), (), ())])) == 4
-    assert required_level(checked(transaction([new], then=(), otherwise=()), auth_revision=7)) == 4
-
-
-def test_idempotency_keys_and_sessions_of_a_user_need_their_level() -> None:
-    owned = put(b"k", b"v", condition=None, idempotency_token=user_scoped_key("a", b"1"))
-    assert required_level(checked(auth(USER_ADD, "ann", b""), auth_revision=1)) == 3
-    for op in (owned, checked(owned, auth_revision=7), open_session("ann")):
-        assert required_level(op) == USER_SCOPES
-        assert is_well_formed(op)
+def test_only_what_the_previous_release_lacks_needs_more_than_the_floor() -> None:
+    large = large_transaction((), [txn_steps.Delete(b"k")], ())
+    for op, level in ((put(b"k", b"v"), FLOOR), (large, FLOOR), (with_token(large, b"name"), 15)):
+        assert required_level(op) == required_level(checked(op, auth_revision=7)) == level
+    assert required_level(ConfirmOffset(0)) == 15
 
 
 def test_feature_level_never_falls_and_an_unsupported_one_stops_the_node() -> None:
@@ -96,9 +84,3 @@ def test_handshake_without_a_feature_level_means_an_old_version() -> None:
         )
     )
     assert framing.decode_greeting(packed).features == LEVEL  # type: ignore[union-attr]
-
-
-def test_put_with_ttl_needs_level_4_even_with_auth() -> None:
-    op = put(b"k", b"v", ttl_ms=1_000)
-    assert required_level(op) == required_level(checked(op, auth_revision=7)) == 4
-    assert required_level(checked(put(b"k", b"v"), auth_revision=7)) == 3

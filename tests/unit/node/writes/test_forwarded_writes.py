@@ -37,8 +37,8 @@ class Leader:
         (handler,) = [call.args[1] for call in self.context.calls.serve.mock_calls if call.args[0] is method]
         return (await started(handler("n2", request))).result()
 
-    async def write(self, method=peer_api.WRITES, **fields):
-        return await self.serve(method, method.request([PUT], Level.QUORUM, 1_000, **fields))
+    async def write(self, **fields):
+        return await self.serve(peer_api.WRITES, peer_api.WritesRequest([PUT], Level.QUORUM, 1_000, **fields))
 
 
 @pytest.fixture
@@ -76,16 +76,6 @@ async def test_waiting_writes_may_reach_their_limits_but_not_exceed_them(leader,
     vars(leader.waiting)[total] += 1
     with pytest.raises(Overloaded, match=message):
         await leader.write()
-
-
-async def test_single_write_of_the_earliest_releases_fails_as_a_whole_call(leader):
-    leader.propose.side_effect = [[WRITTEN], [None], [StorageFull("full")]]
-    expected = peer_api.SingleWriteResponse(peer_api.WriteResult.of(WRITTEN), stamp_ms=50, stamp_counter=0)
-    assert await leader.write(peer_api.SINGLE_WRITE) == expected
-
-    for error in (NoLeader, StorageFull):
-        with pytest.raises(error):
-            await leader.write(peer_api.SINGLE_WRITE)
 
 
 @pytest.mark.parametrize(
@@ -138,4 +128,4 @@ async def test_results_beyond_the_size_of_a_response_are_unknown(leader, monkeyp
 
 async def test_writes_leave_call_slots_for_reads(leader):
     slots = {call.args[0].name: call.kwargs.get("served_max") for call in leader.context.calls.serve.mock_calls}
-    assert slots[peer_api.WRITES.name] == slots[peer_api.SINGLE_WRITE.name] < limits.CALLS_SERVED_MAX
+    assert slots[peer_api.WRITES.name] < limits.CALLS_SERVED_MAX

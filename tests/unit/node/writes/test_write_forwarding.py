@@ -18,7 +18,6 @@ from kvstore.node.peer_api import WritesResponse
 from kvstore.node.store import Written
 from kvstore.node.writes.write_forwarding import WriteForwarding
 from kvstore.node.writes.write_group import WriteGroup
-from kvstore.transport.messages import STAMPED_WRITES_CALLS
 from tests.support.store.fake_context import DEADLINE_S, fake_context, run_ready_tasks, started
 
 PUT = commands.put(b"k", b"v")
@@ -32,7 +31,7 @@ class Follower:
     def __init__(self):
         self.context = fake_context(leads=False)
         self.call = self.context.calls.call
-        self.leader = SimpleNamespace(features=LEVEL, calls=STAMPED_WRITES_CALLS)
+        self.leader = SimpleNamespace(features=LEVEL)
         self.context.engine.peer = lambda _name: self.leader
         self.clock = Mock(highest=lambda: Stamp(50, 1, "n1", 0))
         self.feature_level = Mock()
@@ -56,12 +55,10 @@ async def follower():
     return Follower()
 
 
-@pytest.mark.parametrize(("calls", "stamp_time"), [(STAMPED_WRITES_CALLS, (50, 1)), (STAMPED_WRITES_CALLS - 1, None)])
-async def test_clocks_are_exchanged_as_far_as_the_leader_knows_how(follower, calls, stamp_time):
-    follower.leader.calls = calls
+async def test_clocks_are_exchanged(follower):
     await follower.forward()
 
-    assert follower.call.call_args.args[2].stamp_time == stamp_time
+    assert follower.call.call_args.args[2].stamp_time == (50, 1)
     follower.clock.resume.assert_called_once_with(60, 2)
 
 

@@ -19,11 +19,13 @@ from kvstore.errors import (
     UpgradeIncomplete,
     from_problem,
 )
-from kvstore.model import commands
+from kvstore.model import commands, txn_steps
 from kvstore.model.commands import Origin
+from kvstore.model.features import FLOOR
 from kvstore.model.membership import Configuration, Member
 from kvstore.model.primitives import ZERO_STAMP, HybridClock, Level
 from kvstore.model.results import OpResult
+from kvstore.model.transactions import large_transaction
 from kvstore.node.admission.feature_level import Announcements, FeatureLevel
 from kvstore.node.admission.proposals import Proposals
 from kvstore.node.base.alarms import Alarms
@@ -34,7 +36,7 @@ from kvstore.node.base.leader_tracker import LeaderTracker
 from kvstore.node.base.request_timeouts import AppliedWaits, Expired, RequestTimeouts
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.local.overlay import Overlay
-from kvstore.node.peer_api import SingleWriteRequest
+from kvstore.node.peer_api import WritesRequest
 from kvstore.node.writes.awaited_writes import submit_future
 from kvstore.node.writes.tickets import IssuedTickets
 from kvstore.node.writes.writes import Writes
@@ -73,7 +75,7 @@ def stalled_writes() -> tuple[Writes, Proposals]:
     context = NodeContext(loop, deadlines, engine, calls, leaders, fence, SimpleNamespace(machine=new_machine()))
 
     proposals = Proposals(loop, engine, next_stamp=lambda: ZERO_STAMP, wall_ms=lambda: 0)
-    feature_level = FeatureLevel(context, Announcements(context, None), proposals, lambda: None)
+    feature_level = FeatureLevel(context, Announcements(context, None), proposals)
     writes = Writes(
         context,
         proposals,
@@ -101,8 +103,9 @@ def follow(writes, response):
     sent = []
     engine.leads = False
     engine.leader = "n2"
-    engine.peer = {"n2": Peer("n2", identity="", incarnation=1, http="", features=3)}.get
-    writes._context.state.machine = new_machine(level=3)
+    engine.peer = {"n2": Peer("n2", identity="", incarnation=1, http="", features=FLOOR)}.get
+    writes._context.state.machine = new_machine(level=FLOOR)
+    writes._forwarding._tickets.issue = lambda _count: None  # there is no log in which to find an outcome
 
     def send(peer, call):
         sent.append(call)
@@ -230,12 +233,14 @@ async def test_one_malformed_outcome_does_not_hide_the_others() -> None:
 async def test_leader_admits_forwarded_writes_only_up_to_its_bound() -> None:
     writes, _ = stalled_writes()
     size = limits.VALUE_BYTES_MAX
-    request = SingleWriteRequest([commands.put(b"key", bytes(size))], Level.QUORUM, timeout_ms=1)
+    request = WritesRequest([commands.put(b"key", bytes(size))], Level.QUORUM, timeout_ms=1)
     room = limits.PROPOSALS_PENDING_BYTES_MAX // size
 
-    results = await asyncio.gather(
-        *(writes._forwarded._serve_single_write_call("n2", request) for _ in range(2 * room)), return_exceptions=True
-    )
+    async def forward():
+        (outcome,) = await writes._forwarded._propose(request)
+        return outcome
+
+    results = await asyncio.gather(*(forward() for _ in range(2 * room)), return_exceptions=True)
     assert [type(result) for result in results] == [Overloaded] * (2 * room)
     waited = [result for result in results if isinstance(result, Overloaded) and "did not take it" in result.detail]
     assert 0 < len(waited) <= room
@@ -248,15 +253,16 @@ async def test_leader_admits_forwarded_writes_only_up_to_its_bound() -> None:
 
 async def test_batch_refuses_only_operations_that_an_old_member_does_not_support() -> None:
     writes, _ = stalled_writes()
-    old = Peer("n2", identity="", incarnation=1, http="", features=3)
+    old = Peer("n2", identity="", incarnation=1, http="", features=FLOOR)
     members = (*_StalledEngine.configuration.members, Member("n2", peer="", http="", voter=True, identity=""))
     engine = cast(Any, writes._engine)
     engine.configuration = Configuration(1, members)
     engine.peer = {"n2": old}.get
     engine.status = lambda: SimpleNamespace(term=0)
-    writes._context.state.machine = new_machine(level=3)
+    writes._context.state.machine = new_machine(level=FLOOR)
 
-    ops = [commands.put(b"a", b"v", ttl_ms=1_000), commands.put(b"b", b"v")]
+    named_large = commands.with_token(large_transaction((), [txn_steps.Delete(b"a")], ()), b"name")
+    ops = [named_large, commands.put(b"b", b"v")]
     new, plain = await submit_and_wait(writes, ops, deadline_in(0.005))
     assert isinstance(new, UpgradeIncomplete)
     assert isinstance(plain, Overloaded)  # it was accepted, and timed out in the stalled queue
