@@ -1,6 +1,7 @@
 """A client's connection: it reads commands, executes them in order, and writes their replies.
 
-connection.py           the dispatch of commands, and the batches of GET and SET
+connection.py           the dispatch of commands
+batches.py              consecutive GETs or SETs, which go to the node together
 checks.py               what refuses a command before it runs
 execution.py            runs one command that waits for the store
 pipeline.py             consecutive writes that share an atomic batch
