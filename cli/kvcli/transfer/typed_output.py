@@ -1,7 +1,6 @@
 """The output of `kv get` and `kv snapshot get` for keys of all types. Its JSON is that of `kv export`."""
 
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from kvcli import output
@@ -9,7 +8,7 @@ from kvcli.display.typed_keys import ELEMENT_COLUMNS, INFO_COLUMNS, element_row,
 from kvcli.output import Mode, printable
 from kvcli.transfer.exporter import RecordEncoder, is_lock
 from kvcli.transfer.records import now_ms
-from kvstore.errors import BadRequest, RouteNotFound
+from kvstore.errors import BadRequest
 from kvstore.model.dumps import KeyInfo, KeyPart, info_json
 from kvstore.model.primitives import successor
 
@@ -44,17 +43,14 @@ class TypedOutput:
         self._encoder = RecordEncoder(clock_ms)
 
     async def other_type(self, key: bytes) -> KeyInfo | None:
-        """The collection or stream of this name; None if there is none, or the cluster is too old to say."""
-        infos: list[KeyInfo] = []
-        with suppress(RouteNotFound):
-            infos = [info async for info in self._source.list_keys(key=key, level=self._level)]
+        """The collection or stream of this name; None if there is none."""
+        infos = [info async for info in self._source.list_keys(key=key, level=self._level)]
         return next((info for info in infos if info.type != "string"), None)
 
     async def mention_other_types(self, prefix: bytes) -> None:
         """Says what a list of the strings with `prefix` has left out."""
-        with suppress(RouteNotFound):
-            if others := other_types(await self._source.count_keys(prefix, level=self._level)):
-                output.message(f"not included: {others} with this prefix. --all-types includes them.")
+        if others := other_types(await self._source.count_keys(prefix, level=self._level)):
+            output.message(f"not included: {others} with this prefix. --all-types includes them.")
 
     async def deadlines(self, records: Sequence[tuple[bytes, "Record"]]) -> dict[bytes, int]:
         """The `expires_at_ms` of those of these sorted strings that expire, for their JSON, which `kv import` reads.
