@@ -28,7 +28,9 @@ def features(evidence: Evidence) -> Outcome:
         detail = f"{', '.join(old)} does not support feature level {highest}, so newer operations are refused"
         findings.append(Finding("features_held_back", detail, f"upgrade it: {_GUIDE}", Exit.OK))
 
-    missing = ", ".join(down(views)) if views else ""
+    # A refused member runs, and may hold pending writes, so nothing must suggest that it be removed.
+    refused = {member.name for view in views for member in view.members if member.refusal}
+    missing = ", ".join(name for name in down(views) if name not in refused) if views else ""
     if missing and in_use is not None and in_use < min([lowest, *holds.values()]):
         detail = f"the feature level stays at {in_use} while {missing} is down, so newer operations are refused"
         findings.append(Finding("feature_level_waits", detail, "start it again, or remove it", Exit.OK))

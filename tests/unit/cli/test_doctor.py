@@ -434,6 +434,9 @@ class TestFeatureLevel:
         assert [code for code, _ in self.findings(8, **down)] == ["feature_level_waits"]
         assert self.findings(9, **down) == []
 
+    def test_a_refused_member_is_not_advised_to_be_removed(self):
+        assert self.findings(8, reachable=False, feature_level_known=None, refusal="n2 announces feature level 8") == []
+
 
 class TestNodes:
     @pytest.mark.parametrize(
