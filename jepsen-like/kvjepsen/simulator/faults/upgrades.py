@@ -8,7 +8,7 @@ from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.faults.base import FaultKind
 from kvjepsen.simulator.planning.plan import FAULT_PHASE_S, PlannedFault, Schedule
 from kvstore.model import commands
-from kvstore.model.features import FEATURE_LEVEL, LEVEL
+from kvstore.model.features import FEATURE_LEVEL, FLOOR, LEVEL
 from kvstore.raft.membership import decode_configuration
 from kvstore.storage.entry import CONFIGURATION, REGULAR_ENTRY
 
@@ -27,10 +27,9 @@ class Hold(FaultKind):
     def draw(cls, rng: random.Random, plan: Schedule) -> list[PlannedFault]:
         if rng.random() > cls.chance:
             return []
-        level = LEVEL - 1
         holders = rng.sample(plan.nodes, rng.randint(1, len(plan.nodes)))
         return [
-            PlannedFault(0.0, round(rng.uniform(1.0, FAULT_PHASE_S), 4), cls.name, (name,), level) for name in holders
+            PlannedFault(0.0, round(rng.uniform(1.0, FAULT_PHASE_S), 4), cls.name, (name,), FLOOR) for name in holders
         ]
 
     def schedule(self, fault: PlannedFault) -> None:

@@ -39,7 +39,7 @@ class MembershipRules(Observer):
         super().__init__(cluster, process, opened)
         self._configurations = configurations
         if not configurations:  # the first process is a founder
-            configurations[self.journal.log[0].id] = opened.initial
+            self._record_first_log(opened.initial)
         self._first_index, _term = min(configurations)
 
         # A founder's first directory may return on another host, after its own was wiped.
@@ -49,6 +49,15 @@ class MembershipRules(Observer):
 
         self._check_snapshot()
         self.on_change()
+
+    def _record_first_log(self, initial: Configuration) -> None:
+        """Take the log with which the run begins as it is. It is empty, unless an earlier release has written it."""
+        configuration = initial
+        self._configurations[self.journal.log[0].id] = configuration
+        for entry in self.journal.log[1:]:
+            if entry.command.startswith(CONFIGURATION):
+                configuration = decode_configuration(entry.command)
+            self._configurations[entry.id] = configuration
 
     def on_event(self, event: str, about: Mapping[str, Any]) -> None:
         if event in ("snapshot_taken", "snapshot_installed"):
