@@ -390,9 +390,12 @@ class _Run:
             recorded=entries.to_upgrade(self._recorded().entries()),
             other_software=others,
             holds={name: hold for name, hold in holds.items() if hold},
-            level=directory.feature_level() if request in ("hold", "rollback") else None,
+            level=directory.feature_level(),
         )
+        if not self._restores():  # a restore stops all old nodes before it starts a new one
+            upgrade.require_previous_release(observed)
         upgrade.decide(directory, request, observed)
+        upgrade.check_planned_holds(directory)
 
     def _other_software(self, names: list[str]) -> list[Software]:
         """The releases on the hosts of `names`, except that of this kv. One that the directory lacks is downloaded."""

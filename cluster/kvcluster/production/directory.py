@@ -41,7 +41,7 @@ from kvstore.client import AsyncClient, Tls
 from kvstore.config import summary
 from kvstore.errors import KvError, LocalError
 from kvstore.model.auth import ROOT
-from kvstore.model.features import LEVEL
+from kvstore.model.features import FLOOR, LEVEL
 from kvstore.model.results import ClusterView
 from kvstore.tls import authority
 from kvstore.util import secret_files
@@ -225,6 +225,8 @@ class Directory:
         if self.state.upgrade == "rolled_back":
             # The previous version would refuse settings that it does not know.
             return {key: value for key, value in settings.items() if key in previous.settings}
+        if self.state.upgrade == "running" and previous.feature_level < FLOOR:
+            return settings  # only a restore upgrades from such a version, and its backup is the way back
         # Hold the cluster at a level that the previous version supports, so that a rollback stays possible.
         planned_level = parse_settings(settings).feature_level_max or LEVEL
         if previous.feature_level < planned_level:

@@ -9,6 +9,7 @@ from kvcluster.production.installer import InstallError
 from kvcluster.production.state import Upgrade
 from kvcluster.production.wheel import Software
 from kvstore.config.loading import load_some
+from kvstore.model.features import FLOOR
 
 Request = Literal["upgrade", "hold", "finalize", "rollback"]
 
@@ -34,6 +35,43 @@ def highest_level(directory: Directory) -> int:
     """The highest feature level that the members' software and settings allow."""
     holds = (hold_of(directory.node_settings(name)) for name in directory.plan.members)
     return min([directory.software.feature_level, *filter(None, holds)])
+
+
+def require_previous_release(observed: Observed) -> None:
+    """Refuse a cluster beside whose nodes one of this version cannot run. Raises InstallError."""
+    reasons = [f"hosts run {software}" for software in observed.other_software if software.feature_level < FLOOR]
+    reasons += [f"{name} holds the feature level at {hold}" for name, hold in observed.holds.items() if hold < FLOOR]
+    if observed.level and observed.level < FLOOR:  # also shows hosts that ssh cannot reach, or with their own kvstore
+        reasons.append(f"the cluster is at feature level {observed.level}")
+    if reasons:
+        raise InstallError(
+            f"{reasons[0]}, and this version needs 0.20 or later, at feature level {FLOOR}. Nothing was changed.\n"
+            "Either go through 0.20.0 (commit f38ace3): run 'kv cluster apply --finalize' with that version, and then "
+            "repeat this command.\n"
+            "Or back up, stop all nodes and upgrade them together, which a restore does. Stop the applications, wait "
+            "until 'kv status' shows no pending writes, and run: kv snapshot save FILE; kv cluster restore FILE; "
+            "kv cluster apply --finalize"
+        )
+
+
+def check_planned_holds(directory: Directory) -> None:
+    """Refuse a hold with which a node of this version does not start. Raises InstallError."""
+    if directory.state.upgrade == "rolled_back":
+        return  # the hosts get their previous version
+
+    for name, member in directory.plan.members.items():
+        hold = hold_of(directory.node_settings(name))
+        if not 0 < hold < FLOOR:
+            continue
+        if hold_of(directory.plan.node_settings(name)) == hold:
+            setting = f"{name}:{HOLD_SETTING}" if HOLD_SETTING in member.settings else HOLD_SETTING
+            remedy = f"First run: kv cluster set {setting}="
+        else:
+            remedy = "To upgrade without a hold: kv cluster apply --finalize"
+        raise InstallError(
+            f"{name} would hold the feature level at {hold}, and this version needs {FLOOR}. Nothing was changed. "
+            f"{remedy}"
+        )
 
 
 def decide(directory: Directory, request: Request | None, observed: Observed) -> None:
