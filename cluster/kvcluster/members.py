@@ -13,6 +13,7 @@ from kvcluster import lifecycle, startup
 from kvcluster.advice import advise, cluster_command
 from kvcluster.cluster_ids import require_one_cluster
 from kvcluster.encryption import require_keys
+from kvcluster.old_nodes import require_no_old_nodes
 from kvcluster.roster import Change, Roster
 from kvcluster.supervisor import Cluster, NotReady
 from kvcluster.topology import BadClusterDirectory, Topology, UnknownNode
@@ -37,6 +38,7 @@ def add(cluster: Cluster, connect: Connect, name: str | None, timeout_s: float, 
         _refuse_link_proxies(topology)
     roster = _require_majority(cluster, "add", name, force=force)
     require_keys(cluster, [name] if name else [])
+    require_no_old_nodes(roster, starting=())
 
     with connect(_endpoints(roster, without=name)) as client:
         listed = {member.name: member for member in client.cluster().members}

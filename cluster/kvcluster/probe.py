@@ -99,6 +99,19 @@ def metric(node: NodeSpec, name: str) -> float | None:
     return None
 
 
+def announced_level(node: NodeSpec) -> int:
+    """The highest feature level that the node's version and its hold allow; 0 if its metrics are unavailable."""
+    try:
+        metrics = _metrics(node)
+    except Unauthenticated:
+        return 0
+
+    known = re.search(r'^kv_node_info{.*features="(\d+)"', metrics, re.MULTILINE)
+    if known is None:
+        return 0
+    return min(int(known[1]), int(_sample(metrics, "kv_feature_level_max") or known[1]))
+
+
 def _metrics(node: NodeSpec) -> str:
     """The node's metrics; "" if it does not respond. Raises Unauthenticated."""
     status, body = _get(node, "/metrics")

@@ -13,6 +13,7 @@ from typing import Final
 from kvcluster import data_swap, probe, taken_ports
 from kvcluster.cluster_ids import require_one_cluster
 from kvcluster.encryption import require_keys
+from kvcluster.old_nodes import require_no_old_nodes
 from kvcluster.roster import Roster
 from kvcluster.supervisor import Cluster, NotReady, PortTaken
 from kvcluster.topology import HOST, PROXIES_PROCESS
@@ -35,6 +36,7 @@ def up(cluster: Cluster, timeout_s: float, names: Sequence[str] = (), *, new_por
     targets = list(names or roster.members)
     if dead := [name for name in targets if roster.conditions[name] in ("dead", "stopped")]:
         require_keys(cluster, dead)
+        require_no_old_nodes(roster, dead)
 
     if new_ports:
         _replace_taken_ports(cluster, targets)
@@ -62,6 +64,7 @@ def restart(cluster: Cluster, timeout_s: float, names: Sequence[str]) -> None:
     roster = cluster.roster()
     _require_members(roster, names)
     require_keys(cluster, names)
+    require_no_old_nodes(roster, names)
 
     down = [name for name in names if name in roster.down]
     running = [[name] for name in names if name not in down]

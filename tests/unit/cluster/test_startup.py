@@ -6,12 +6,14 @@ from unittest.mock import Mock
 import pytest
 
 from kvcli.display.local_cluster import print_differences
-from kvcluster import lifecycle, members, startup
+from kvcluster import lifecycle, members, probe, startup
 from kvcluster.advice import advice_of
 from kvcluster.faults import cut_pairs, parse_groups
+from kvcluster.old_nodes import require_no_old_nodes
 from kvcluster.roster import Roster
 from kvcluster.supervisor import Cluster, NotReady
 from kvcluster.topology import BadClusterDirectory, Topology, UnknownNode
+from kvstore.model.features import FLOOR, LEVEL
 
 
 def cluster_with(monkeypatch, topology, *rosters):
@@ -85,3 +87,27 @@ def test_no_join_is_advised_once_all_nodes_were_removed(monkeypatch, capsys, tmp
 
     with pytest.raises(NotReady, match="no node of this directory reaches a majority"):
         members.add(cluster_with(monkeypatch, topology, removed), Mock(), "n1", timeout_s=600)
+
+
+OLD, PREVIOUS, HELD, SILENT = (FLOOR - 1, 0), (FLOOR, 0), (LEVEL, FLOOR - 1), None
+
+
+@pytest.mark.parametrize(
+    ("nodes", "starting", "refused"),
+    [
+        ([OLD, OLD, OLD], ["n1", "n2", "n3"], "n1, n2, n3"),
+        ([PREVIOUS, HELD, SILENT], ["n1"], "n2"),
+        ([PREVIOUS, PREVIOUS, OLD], [], "n3"),
+        ([PREVIOUS, PREVIOUS, OLD], ["n3"], None),
+        ([PREVIOUS, (LEVEL, FLOOR), SILENT], ["n1"], None),
+    ],
+)
+def test_no_node_starts_beside_one_that_is_too_old(monkeypatch, tmp_path, nodes, starting, refused):
+    """`nodes` has the level that each one knows, and its hold."""
+    topology = Topology.create(tmp_path, 3)
+    page = 'kv_node_info{{node="n",features="{}"}} 1.0\nkv_feature_level_max {}.0\n'
+    pages = {name: page.format(*node) if node else "" for name, node in zip(topology.names, nodes, strict=True)}
+    monkeypatch.setattr(probe, "_metrics", lambda node: pages[node.name])
+
+    with pytest.raises(NotReady, match=f"cannot run beside {refused}:") if refused else nullcontext():
+        require_no_old_nodes(partitioned(topology, "n1|n2", "n3"), starting)
