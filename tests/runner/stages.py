@@ -157,7 +157,7 @@ _HOSTS: Final = {
 }
 _SLOWEST_SERVICES: Final = ("tests/e2e/fleet/test_scaling.py", "tests/e2e/fleet/test_tutorial.py")
 _LIBRARIES: Final = "tests/e2e/store/test_long_lived_clients.py"
-_UPGRADES: Final = "tests/e2e/operations/test_rolling_upgrade.py"
+_UPGRADES: Final = ("tests/e2e/operations/test_rolling_upgrade.py", "tests/e2e/operations/test_full_stop_upgrade.py")
 _ADVICE: Final = "tests/e2e/cli/test_advice_table.py"
 _OWN_LONG_STAGE: Final = ("store", "redis", "etcd", "fleet", "operations", "manual")
 
@@ -195,7 +195,7 @@ def _wide_stages() -> list[Stage]:
 def _long_stages(commit: str) -> list[Stage]:
     other_e2e = _without(*(f"tests/e2e/{folder}" for folder in (*_OWN_LONG_STAGE, "harness")), _ADVICE)
     other_sim = _without(_SIMULATOR, _ADMINISTRATION, _DEAD_LINKS, *_SIMULATED_CLIENTS)
-    without_slowest = _without(*_HOSTS.values(), *_SLOWEST_SERVICES, _LIBRARIES, _UPGRADES)
+    without_slowest = _without(*_HOSTS.values(), *_SLOWEST_SERVICES, _LIBRARIES, *_UPGRADES)
     return [
         _perturbed_tests("core", commit, *_UNIT, *_CORE_INTEGRATION),
         _perturbed_tests("rest", commit, *_INTEGRATION, *_without(*_CORE_INTEGRATION)),
@@ -211,7 +211,7 @@ def _long_stages(commit: str) -> list[Stage]:
         *(_long_tests(folder, f"tests/e2e/{folder}", *without_slowest) for folder in _OWN_LONG_STAGE),
         _long_tests("advice", _ADVICE, processes=4, marks=""),  # the whole table; its cells mostly wait
         _long_tests("libraries", _LIBRARIES, processes=2),
-        _long_tests("upgrades", _UPGRADES),
+        _long_tests("upgrades", *_UPGRADES),
         _long_tests("services", *_SLOWEST_SERVICES),
         *(_long_tests(f"hosts-{name}", path, processes=0) for name, path in _HOSTS.items()),
         _long_tests("harness", "tests/e2e/harness", f"--ignore={_SERVER_MUTANTS}", f"--ignore={_ODDS}"),

@@ -43,7 +43,8 @@
 # To encrypt what is on the disk, `kv keyring add keys`, `kubectl create secret generic kvstore-keys --from-file=keys`, mount
 # that Secret as the other one, with defaultMode 0440, at /keys, and set KV_ENCRYPTION_KEY_FILE to /keys/keys.
 #
-# To grow or shrink the cluster, replace a lost volume, or restore a backup, see docs/operations/kubernetes.md.
+# To grow or shrink the cluster, replace a lost volume, or restore a backup, see docs/operations/kubernetes.md. Before an
+# image of another release, see docs/operations/upgrades.md.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,4 +1,4 @@
-"""`kv cluster apply` and the installer on hosts with systemd and sshd: an upgrade from 0.11.0, failures and mistakes.
+"""`kv cluster apply` and the installer on hosts with systemd and sshd: upgrades, failures and mistakes.
 
 tests/e2e/manual/test_production_pages.py follows the guide and the runbooks.
 """
@@ -8,15 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.model.features import LEVEL
+from kvstore.model.features import FLOOR, LEVEL
 from tests.support.pages import blocks
 from tests.support.programs.empty_hosts import APPLY, OPERATOR, WORKSTATION, Site, site
-from tests.support.releases import RELEASE_0_11, source_archive
+from tests.support.releases import RELEASE_0_11, RELEASE_0_20, source_archive
 from tests.support.steady import wait_for
 
 NAMES = ("kv1", "kv2", "kv3")
-OLD_LEVEL = 8  # the feature level of 0.11.0
-UPGRADE, HOLD, ROLLBACK, FINALIZE = (
+UPGRADE, HOLD, ROLLBACK, FINALIZE, FULL_STOP = (
     block.text for block in blocks("docs/operations/upgrades.md") if block.language == "sh"
 )
 (BY_HAND,) = (block.text for block in blocks("docs/operations/hosts.md"))
@@ -60,13 +59,15 @@ def is_from_old_installer(hosts: Site) -> bool:
     return hosts.hosts["kv1"].shell(f'PYTHONPATH=/tmp/kv1.pyz python3 -c "{check}"; rm /tmp/kv1.pyz') == "True\n"
 
 
-def install_last_release(hosts: Site) -> None:
-    hosts.hosts[WORKSTATION].path("/srv/old.tar").write_bytes(source_archive(RELEASE_0_11))
+def install_release(hosts: Site, commit: str) -> None:
+    """Set up the hosts with that release, and then install this one on the workstation."""
+    hosts.hosts[WORKSTATION].path("/srv/old.tar").write_bytes(source_archive(commit))
     hosts.run("mkdir /srv/old; tar -C /srv/old -xf /srv/old.tar")
     hosts.run("pip install '/srv/old[tls]'; kv cluster init kv1 kv2 kv3")
     for name in NAMES:
         install_by_hand(hosts, name)
     hosts.run("export KV_CONFIG=$PWD/kv-production/admin.toml")
+    hosts.run("kv put before v")
     hosts.type(UPGRADE.removesuffix(f"{APPLY}\n"))
 
 
@@ -78,12 +79,11 @@ def roll_back_a_node_that_does_not_start(hosts: Site) -> None:
 
     assert hosts.run(APPLY, code=4).endswith("runs with its previous software and settings, and is ready\n")
     assert sum(old != new for old, new in zip(pids_before, pids(hosts), strict=True)) == 1
-    assert known_levels(hosts) == [OLD_LEVEL] * 3
+    assert known_levels(hosts) == [FLOOR] * 3
     hosts.run("kv cluster set encryption_key_file=")
 
 
 def upgrade_and_go_back(hosts: Site) -> None:
-    assert is_from_old_installer(hosts)
     hosts.run("cp -a kv-production copy")
     hosts.type(HOLD)
 
@@ -92,13 +92,12 @@ def upgrade_and_go_back(hosts: Site) -> None:
     hosts.run("kv cluster adopt kv2; rm kv-production/previous-software.json kv-production/state.json")
     assert "previous-software.json is missing" in hosts.run(APPLY, code=2)
     hosts.run("kv cluster adopt kv2")
-    assert (feature_level(hosts), known_levels(hosts)) == (OLD_LEVEL, [LEVEL] * 3)
+    assert (feature_level(hosts), known_levels(hosts)) == (FLOOR, [LEVEL] * 3)
     assert "the upgrade is on hold" in hosts.run(APPLY)
 
     assert ".whl" not in hosts.type(ROLLBACK)[0]  # the hosts still have it
-    assert not is_from_old_installer(hosts)
     assert hosts.run(APPLY).count("is up to date") == 3
-    assert known_levels(hosts) == [OLD_LEVEL] * 3
+    assert known_levels(hosts) == [FLOOR] * 3
 
 
 def upgrade_for_good(hosts: Site) -> None:
@@ -183,8 +182,28 @@ STEPS = (
 @pytest.mark.root
 def test_an_upgrade_failures_and_mistakes_cost_no_write(tmp_path: Path) -> None:
     with site(tmp_path, NAMES) as hosts:
-        install_last_release(hosts)
+        install_release(hosts, RELEASE_0_20)
         with hosts.writer() as errors:
             for step in STEPS:
                 step(hosts)
         assert errors == []
+
+
+@pytest.mark.long
+@pytest.mark.root
+def test_hosts_of_the_first_release_with_bundles_are_refused_and_upgraded_by_a_restore(tmp_path: Path) -> None:
+    with site(tmp_path, NAMES) as hosts:
+        install_release(hosts, RELEASE_0_11)
+        checksums = "find kv-production -type f | sort | xargs sha256sum"
+        before = pids(hosts), hosts.run(checksums)
+
+        assert "hosts run kvstore 0.11.0" in hosts.run(APPLY, code=4)
+        assert (pids(hosts), hosts.run(checksums)) == before
+
+        hosts.run("kv cluster renew")
+        assert is_from_old_installer(hosts)
+        hosts.type(FULL_STOP.replace(APPLY, f"{APPLY} --replace-data"))  # there is no terminal to confirm it
+        assert not is_from_old_installer(hosts)
+        assert (feature_level(hosts), known_levels(hosts)) == (LEVEL, [LEVEL] * 3)
+        assert hosts.run("kv get before").strip() == "v"
+        assert hosts.run(APPLY).count("is up to date") == 3

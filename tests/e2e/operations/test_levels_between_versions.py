@@ -1,39 +1,25 @@
-"""Every consistency level works at every node of a cluster that has members of an earlier version."""
+"""Every consistency level works at every node of a cluster that has members of the previous release."""
 
-import os
 from contextlib import ExitStack, suppress
 from itertools import product
 
 import pytest
 
-from kvcluster.supervisor import Cluster
-from kvcluster.topology import Topology
 from kvstore.client import Client
 from kvstore.errors import KvError, LocalError
 from kvstore.model.features import LEVEL
 from tests.golden.releases.clients import HttpClient, wait_until
-from tests.support.releases import RELEASE_0_13, RELEASE_0_15, unpack_source
-from tests.support.steady import STEADY
+from tests.support.cluster.two_releases import old_and_new_cluster
+from tests.support.releases import RELEASE_0_20
 
 LEVELS = [("one", "all"), ("quorum", "all"), ("quorum", "quorum"), ("all", "one")]
 """The levels of a write, and of a read that must show it on any node."""
 
 
-def old_and_new_cluster(release, tmp_path):
-    """A topology, and supervisors that start its nodes with `release` and with this version."""
-    source = unpack_source(release, tmp_path / "old")
-    old_path = os.pathsep.join(str(source / folder) for folder in ("", "cli", "cluster", "jepsen-like"))
-    topology = Topology.create(tmp_path / "cluster", 3)
-    topology.directory.mkdir()
-    topology.save()
-    return topology, Cluster(topology, env={**STEADY, "PYTHONPATH": old_path}), Cluster(topology, env=STEADY)
-
-
 @pytest.mark.long
-@pytest.mark.parametrize("release", [RELEASE_0_13, RELEASE_0_15], ids=["0.13.0", "0.15.0"])
 @pytest.mark.parametrize("upgraded", [["n1"], ["n1", "n2"]], ids=["one new", "two new"])
-def test_reads_show_the_writes_of_members_of_another_version(tmp_path, release, upgraded):
-    topology, old, new = old_and_new_cluster(release, tmp_path)
+def test_reads_show_the_writes_of_members_of_another_version(tmp_path, upgraded):
+    topology, old, new = old_and_new_cluster(RELEASE_0_20, tmp_path)
     clients = [Client([endpoint], timeout_s=30) for endpoint in topology.endpoints]
 
     try:
@@ -53,8 +39,8 @@ def test_reads_show_the_writes_of_members_of_another_version(tmp_path, release, 
 
 
 @pytest.mark.long
-def test_pending_writes_of_0_15_survive_an_upgrade_and_yield_to_later_deletes(tmp_path):
-    topology, old, new = old_and_new_cluster(RELEASE_0_15, tmp_path)
+def test_pending_writes_survive_an_upgrade_and_yield_to_later_deletes(tmp_path):
+    topology, old, new = old_and_new_cluster(RELEASE_0_20, tmp_path)
     with ExitStack() as stack:
         stack.callback(new.down)
         old.up()
@@ -77,7 +63,7 @@ def test_pending_writes_of_0_15_survive_an_upgrade_and_yield_to_later_deletes(tm
             wait_until(lambda: can_write(other, "all"), "the handoff")
 
         leave_pending(old, "k/from old to new")
-        restart_holder(old)  # it looks for earlier copies, with a call that the others no longer know
+        restart_holder(old)
         leave_pending(old, "k/across the upgrade")
         restart_holder(new)
         wait_until(lambda: HttpClient(topology.endpoints[1]).metric("kv_feature_level") == LEVEL, "the new level")

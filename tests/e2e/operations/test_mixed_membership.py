@@ -1,4 +1,4 @@
-"""Members are replaced in a cluster that runs both 0.14.0 and this version."""
+"""Members are replaced in a cluster that runs both the previous release and this one."""
 
 import shutil
 from contextlib import suppress
@@ -6,23 +6,18 @@ from contextlib import suppress
 import pytest
 
 from kvcluster import probe
-from kvcluster.supervisor import Cluster
-from kvcluster.topology import Topology
 from kvstore.client import Client
 from kvstore.errors import KvError
-from tests.support.releases import RELEASE_0_14, unpack_source
-from tests.support.steady import STEADY, wait_for
+from kvstore.model.features import FLOOR
+from tests.support.cluster.two_releases import old_and_new_cluster
+from tests.support.releases import RELEASE_0_20
+from tests.support.steady import wait_for
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("direction", ["upgrade", "downgrade"])
 def test_members_are_replaced_by_nodes_of_the_other_release(tmp_path, direction):
-    topology = Topology.create(tmp_path / "cluster", 3)
-    topology.directory.mkdir()
-    topology.save()
-    source = unpack_source(RELEASE_0_14, tmp_path / "source")
-    old = Cluster(topology, env=STEADY | {"PYTHONPATH": f"{source}:{source}/cli:{source}/cluster"})
-    new = Cluster(topology, env=STEADY | {"KV_FEATURE_LEVEL_MAX": "10"})
+    topology, old, new = old_and_new_cluster(RELEASE_0_20, tmp_path, KV_FEATURE_LEVEL_MAX=str(FLOOR))
     starting_release, other_release = (old, new) if direction == "upgrade" else (new, old)
     n1 = topology.node("n1").http
 

@@ -1,4 +1,4 @@
-"""A cluster of an older version is upgraded node by node under load. Each version is installed from its own wheel."""
+"""A cluster of the previous release is upgraded node by node under load. Each is installed from its own wheel."""
 
 import asyncio
 import contextlib
@@ -7,54 +7,26 @@ import os
 import re
 import subprocess
 import sys
-import threading
 import time
 import urllib.request
 import zipfile
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
 import pytest
-from redis import ConnectionError as RedisConnectionError
-from redis import Redis, RedisError, ResponseError
+from redis import Redis, RedisError
 
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import Topology
 from kvjepsen.run.ledger import Ledger, RecordingClient, audit_by_range
-from kvstore.client import AsyncClient, Client, txn
-from kvstore.errors import (
-    ConnectionLost,
-    IdempotencyConflict,
-    KvError,
-    LocalError,
-    MembershipRefused,
-    UpgradeIncomplete,
-)
+from kvstore.client import AsyncClient, Client
+from kvstore.errors import ConnectionLost, KvError, LocalError, MembershipRefused
 from kvstore.limits import SEGMENT_BYTES, VALUE_BYTES_MAX
-from kvstore.model.features import DEADLINES, HINT_TTL, LEVEL
+from kvstore.model.features import FLOOR, LEVEL
+from tests.support.cluster.two_releases import new_topology
 from tests.support.commands import ROOT
-from tests.support.releases import (
-    RELEASE_0_1,
-    RELEASE_0_2,
-    RELEASE_0_6,
-    RELEASE_0_10,
-    RELEASE_0_11,
-    RELEASE_0_12,
-    RELEASE_0_13,
-    RELEASE_0_14,
-    RELEASE_0_15,
-    RELEASE_0_16,
-    RELEASE_0_17,
-    RELEASE_0_18,
-    RELEASE_0_19,
-    RELEASE_0_20,
-    unpack_source,
-)
+from tests.support.releases import RELEASE_0_20, unpack_source
 from tests.support.steady import STEADY, eventually, wait_for
-
-FEATURE_LEVEL_1_COMMIT = "8251505cd226c2b56d149d02f6a7f5eeb6acedb4"
-"""The last version whose handshake has no feature level: level 1."""
 
 BUILD_WHEEL_SCRIPT = "import sys; from hatchling.build import build_wheel; build_wheel(sys.argv[1])"
 
@@ -70,10 +42,12 @@ def build_and_unpack_wheel(tree: Path, target: Path) -> str:
 
 
 @pytest.fixture
-def wheels(tmp_path: Path, request: pytest.FixtureRequest) -> tuple[str, str]:
+def wheels(tmp_path: Path) -> tuple[str, str]:
     """The import paths of the old version and of this one."""
-    source = unpack_source(getattr(request, "param", FEATURE_LEVEL_1_COMMIT), tmp_path / "old-source")
-    return build_and_unpack_wheel(source, tmp_path / "old"), build_and_unpack_wheel(ROOT, tmp_path / "new")
+    source = unpack_source(RELEASE_0_20, tmp_path / "old-source")
+    paths = build_and_unpack_wheel(source, tmp_path / "old"), build_and_unpack_wheel(ROOT, tmp_path / "new")
+    assert all(imported_from(path).startswith(path) for path in paths)
+    return paths
 
 
 def imported_from(path: str) -> str:
@@ -89,229 +63,16 @@ def imported_from(path: str) -> str:
     return result.stdout.strip()
 
 
-@pytest.mark.long
-async def test_an_old_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path, wheels: tuple[str, str]) -> None:
-    old_path, new_path = wheels
-    assert imported_from(old_path).startswith(old_path)
-    assert imported_from(new_path).startswith(new_path)
-
-    topology = Topology.create(tmp_path / "cluster", 3)
-    topology.directory.mkdir()
-    topology.save()
-    old, new = (Cluster(topology, env={"PYTHONPATH": path}) for path in wheels)
-    ledger = Ledger()
-    stop = asyncio.Event()
-
-    async def write(number: int) -> int:
-        count = 0
-        async with RecordingClient(topology.endpoints, ledger, timeout_s=30) as client:
-            while not stop.is_set():
-                await client.put(b"writer%d/%d" % (number, count % 25), b"%d" % count)
-                count += 1
-        return count
-
-    async def change_setting_at(name: str) -> int:
-        async with AsyncClient([topology.node(name).http], timeout_s=20) as client:
-            result = await client.change_setting("history_revisions_max", 1_000)
-            return int(result["feature_level"])
-
-    try:
-        old.up()
-        writers = [asyncio.create_task(write(number)) for number in range(4)]
-
-        for upgraded, name in enumerate(topology.names, 1):
-            await asyncio.to_thread(old.stop, name)
-            for _ in range(2):  # the new version dies as soon as it serves, and is started again
-                new.kill(name)
-                await asyncio.to_thread(new.start, name)
-                await asyncio.to_thread(new.wait_ready, [name], timeout_s=30.0)
-            if upgraded < 3:
-                with pytest.raises(UpgradeIncomplete) as refused:
-                    await change_setting_at(name)
-                async with AsyncClient([topology.node(name).http], timeout_s=20) as client:
-                    with pytest.raises(UpgradeIncomplete):
-                        await client.put(b"for a time", b"v", ttl=60)
-                assert set(refused.value.missing) & set(topology.names[upgraded:])
-                assert refused.value.outcome == "not_applied"
-
-        async with AsyncClient(topology.endpoints, timeout_s=20) as client:
-            await eventually(lambda: has_level(client, LEVEL))
-            assert await change_setting_at("n3") == LEVEL
-            await client.put(b"for a time", b"v", ttl=60)
-            assert (await client.settings())["settings"]["history_revisions_max"]["value"] == 1_000
-
-            new.kill("n3")  # once the level is reached, it needs no member's confirmation
-            result = await client.change_setting("history_revisions_max", 2_000)
-            assert result["settings"]["history_revisions_max"]["value"] == 2_000
-            await asyncio.to_thread(new.start, "n3")
-            await asyncio.to_thread(new.wait_ready, ["n3"], timeout_s=30.0)
-
-        stop.set()
-        counts = await asyncio.gather(*writers)  # an error of any write would be raised here
-        assert min(counts) > 20
-        report = await audit_by_range(ledger, {node.name: node.http for node in topology.nodes}, [b"writer"])
-        assert report.findings == []
-    finally:
-        stop.set()
-        new.down()
-
-
 async def has_level(client: AsyncClient, level: int) -> bool:
     return (await client.settings())["feature_level"] == level
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_0_1], indirect=True, ids=["0.1.0"])
-def test_user_names_and_sessions_survive_an_upgrade(tmp_path: Path, wheels: tuple[str, str]) -> None:
-    topology = Topology.create(tmp_path / "cluster", 3)
-    topology.directory.mkdir()
-    topology.save()
-    old, new = (Cluster(topology, env={"PYTHONPATH": path}) for path in wheels)
-    password = "correct horse"
-    written: dict[str, int] = {}
-
-    def write_all(name: str, first: str) -> None:
-        """Write with the new idempotency key `name` at the node `first`, then repeat all earlier keys at every node."""
-        for endpoint in (topology.node(first).http, *topology.endpoints):
-            with Client([endpoint], user="ann", password=password, timeout_s=20) as ann:
-                for key in {name: 0, **written}:
-                    revision = ann.put(key, "v", idempotency_key=key).revision
-                    assert written.setdefault(key, revision or 0) == revision
-
-    try:
-        old.up()
-        with Client(topology.endpoints, timeout_s=20) as anonymous:
-            for user in ("ann", "ben"):
-                anonymous.add_user(user, password)
-            anonymous.add_role("all")
-            anonymous.grant_permission("all", ["read", "write"], start="\0")
-            for user in ("ann", "ben"):
-                anonymous.grant_role(user, "all")
-            anonymous.enable_auth(password)
-
-        with Client(topology.endpoints, user="ann", password=password, timeout_s=20) as ann:
-            ann.put("in a session", "0")
-            for count, name in enumerate(topology.names, 1):
-                write_all(name, name)
-                old.stop(name)
-                new.start(name)
-                new.wait_ready([name], timeout_s=30.0)
-                assert ann.put("in a session", str(count)).version == count + 1
-
-            with Client(topology.endpoints, user="root", password=password, timeout_s=20) as root:
-                wait_for(lambda: root.settings()["feature_level"] == LEVEL)
-            write_all("again", "n1")
-
-        with Client(topology.endpoints, user="ben", password=password, timeout_s=20) as ben:
-            assert ben.put("k", "ben's", idempotency_key="again").revision not in written.values()
-            with pytest.raises(IdempotencyConflict):  # this key was used before idempotency keys were per user
-                ben.put("k", "ben's", idempotency_key="n1")
-    finally:
-        new.down()
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_0_1, RELEASE_0_2], indirect=True, ids=["0.1.0", "0.2.0"])
-def test_streams_become_available_once_every_node_supports_them(tmp_path: Path, wheels: tuple[str, str]) -> None:
-    topology = Topology.create(tmp_path / "cluster", 3)
-    topology.directory.mkdir()
-    topology.save()
-    old, new = (Cluster(topology, env={"PYTHONPATH": path}) for path in wheels)
-    billed = txn.Put("billed", b"1")
-
-    def publish(name: str) -> str:
-        with Client([topology.node(name).http], timeout_s=20) as client:
-            return client.publish("orders", {"n": name})
-
-    try:
-        old.up()
-        with Client(topology.endpoints, timeout_s=20) as client:
-            client.put("before", "0")
-            for name in topology.names:
-                old.stop(name)
-                new.start(name)
-                new.wait_ready([name], timeout_s=30.0)
-                if name != topology.names[-1]:
-                    with pytest.raises(UpgradeIncomplete):
-                        publish(name)
-                    with Client([topology.node(name).http], timeout_s=20) as upgraded:
-                        with pytest.raises(UpgradeIncomplete):
-                            upgraded.txn(then=[billed, txn.Append("orders", {"n": "0"})])
-                        assert upgraded.streams() == []
-                assert client.get_value("billed") is None
-
-            wait_for(lambda: client.settings()["feature_level"] == LEVEL)
-            first = publish("n1")
-            client.add_group("orders", "billing", after="0")
-            client.txn(then=[billed, txn.Append("orders", {"n": "0"})])
-            events = client.consume("orders", "billing", "worker")
-            while len(events) < 2:  # a node returns only what it has applied
-                events += client.consume("orders", "billing", "worker", wait_s=10)
-            assert [event.text("n") for event in events] == ["n1", "0"]
-            assert events[0].id == first
-
-            for name in topology.names:
-                new.restart(name)
-            left = client.consume("orders", "billing", "another", idle_s=0)
-            assert [event.id for event in left] == [event.id for event in events]
-            assert client.get_value("before") == b"0"
-    finally:
-        new.down()
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_0_6], indirect=True, ids=["0.6.0"])
-def test_collections_are_refused_until_every_node_knows_them(tmp_path: Path, wheels: tuple[str, str]) -> None:
-    topology = Topology.create(tmp_path / "cluster", 3, redis=True)
-    topology.directory.mkdir()
-    topology.save()
-    old, new = (Cluster(topology, env={"PYTHONPATH": path}) for path in wheels)
-
-    def send(line: str) -> object:
-        with Redis.from_url(f"redis://{topology.node('n1').redis}", socket_timeout=60) as redis:
-            deadline = time.monotonic() + 60
-            while True:
-                try:
-                    return redis.execute_command(*line.split())
-                except ResponseError as error:
-                    return str(error)
-                except RedisConnectionError:  # there is no leader yet
-                    assert time.monotonic() < deadline
-
-    try:
-        old.up()
-        for name in topology.names:
-            if name != "n1":
-                for line in ("RPUSH q a", "HSET h f v", "SADD s m", "ZADD z 1 m", "PUBLISH c m"):
-                    assert re.match("UPGRADEINCOMPLETE every member .*n[23] must be upgraded", str(send(line)))
-                assert (send("SET text v"), send("EXISTS q h s z")) == (True, 0)
-            old.stop(name)
-            new.start(name)
-            new.wait_ready(topology.names, timeout_s=60.0)
-
-        deadline = time.monotonic() + 60
-        while send("RPUSH q a") != 1:  # until the leader is connected to all
-            assert time.monotonic() < deadline
-        assert send("LRANGE q 0 -1") == [b"a"]
-    finally:
-        new.down()
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    "wheels",
-    [RELEASE_0_10, RELEASE_0_11, RELEASE_0_12, RELEASE_0_13, RELEASE_0_14],
-    indirect=True,
-    ids=["0.10.0", "0.11.0", "0.12.0", "0.13.0", "0.14.0"],
-)
 @pytest.mark.parametrize("leader", ["n1", "n2"], ids=["new leader", "old leader"])
 def test_large_writes_snapshots_and_removals_work_between_versions(
     tmp_path: Path, wheels: tuple[str, str], leader: str
 ) -> None:
-    """An old member must tolerate what is new: keepalives, and added fields in the handshake and the status."""
-    topology = Topology.create(tmp_path / "cluster", 3)
-    topology.directory.mkdir()
-    topology.save()
+    topology = new_topology(tmp_path, 3)
     settings = {**STEADY, "KV_SNAPSHOT_LOG_BYTES": "1MiB", "KV_LOG_KEEP_BYTES": "0"}
     old, new = (Cluster(topology, env={**settings, "PYTHONPATH": path}) for path in wheels)
     returning = "n2" if leader == "n1" else "n1"
@@ -346,83 +107,6 @@ def test_large_writes_snapshots_and_removals_work_between_versions(
             client.remove_member("n3")
             assert client.put("last", "v", level="all").acked == 2
             assert client.cluster().leader == leader
-    finally:
-        new.down()
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_0_10], indirect=True, ids=["0.10.0"])
-@pytest.mark.parametrize("has_collections", [False, True])
-def test_times_to_live_become_deadlines_in_an_upgrade_under_load(tmp_path, wheels, has_collections):
-    """Without collections, 0.10.0 stays below feature level 7. A time to live is then a lease of its own."""
-    topology = Topology.create(tmp_path / "cluster", 3, redis=True)
-    topology.directory.mkdir()
-    topology.save()
-    old, new = (Cluster(topology, env={"PYTHONPATH": path}) for path in wheels)
-    nodes = {
-        name: Redis.from_url(f"redis://{topology.node(name).redis}/1", socket_timeout=60) for name in topology.names
-    }
-    stop = threading.Event()
-    hour_ms = 3_600_000
-
-    def load(name):
-        """Returns the long-lived keys that were acknowledged. Fails if a short-lived one is gone early."""
-        redis = nodes[name]
-        acknowledged = set()
-        for number in range(10**9):
-            if stop.wait(0.01):
-                break
-            with contextlib.suppress(RedisError):
-                session = f"session:{name}:{number % 500}"
-                due_s = time.monotonic() + 1.5
-                redis.set(f"short:{name}:{number}", 1, px=1_500)
-                redis.set(session, number, px=hour_ms)
-                acknowledged.add(session)
-                if has_collections:
-                    redis.pipeline().rpush(f"list:{session}", 1).pexpire(f"list:{session}", hour_ms).execute()
-                    acknowledged.add(f"list:{session}")
-                assert redis.exists(f"short:{name}:{number}") or time.monotonic() > due_s
-        return acknowledged
-
-    def remaining_ms(name, keys):
-        with contextlib.suppress(RedisError):
-            pipeline = nodes[name].pipeline(transaction=False)
-            for key in keys:
-                pipeline.pttl(key)
-            return pipeline.execute()
-
-    try:
-        old.up()
-        with ThreadPoolExecutor() as pool, Client(topology.endpoints, timeout_s=60) as client:
-            nodes["n1"].set("before", 1, px=hour_ms)
-            lease = client.put("session", "v", ttl=3_600) and client.get("session").lease
-
-            loads = [pool.submit(load, name) for name in topology.names]
-            try:
-                for name in topology.names:
-                    size = wait_for(lambda: client.range(prefix="__db1__:session:").count)
-                    wait_for(lambda size=size: client.range(prefix="__db1__:session:").count >= min(size + 30, 1_500))
-                    assert client.settings()["feature_level"] < DEADLINES
-                    old.stop(name)
-                    new.start(name)
-                    new.wait_ready(topology.names, timeout_s=60.0)
-                wait_for(lambda: client.get("__db1__:before").lease == 0)
-            finally:
-                stop.set()
-
-            keys = sorted({"before"}.union(*(each.result() for each in loads)))
-            wait_for(lambda: not client.range(prefix="__db1__:short:").count)
-            # Each node may have had one write with a lease in flight when the level rose.
-            wait_for(lambda: sum(bool(r.lease) for _, r in client.range(prefix="__db1__:", limit=10_000).records) <= 3)
-            assert (client.settings()["feature_level"], client.get("session").lease) == (LEVEL, lease)
-            assert lease in client.keep_alive([lease]).leases
-
-            leader = new.wait_leader()
-            before_ms = wait_for(lambda: remaining_ms(leader, keys))
-            assert hour_ms - 600_000 < min(before_ms) <= max(before_ms) <= hour_ms
-            new.kill(leader)
-            after_ms = wait_for(lambda: remaining_ms(next(name for name in topology.names if name != leader), keys))
-            assert all(0 < later < earlier + 2_000 for earlier, later in zip(before_ms, after_ms, strict=True))
     finally:
         new.down()
 
@@ -496,7 +180,7 @@ class MixedLoad:
             time.sleep(0.01)
 
     def _send_heartbeat(self, redis: Redis, key: bytes) -> None:
-        """An old version refuses it, and so does a new one until it has applied the feature level."""
+        """A node may refuse it while it starts or stops."""
         pipeline = redis.pipeline(transaction=False)
         pipeline.execute_command("KV.LEVEL", "one").set(key, "v", ex=3_600).execute_command("KV.LEVEL", "quorum")
         _, reply, _ = pipeline.execute(raise_on_error=False)
@@ -548,40 +232,20 @@ class MixedLoad:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("wheels", "old_level"),
-    [
-        (RELEASE_0_11, 8),
-        (RELEASE_0_12, 9),
-        (RELEASE_0_13, 10),
-        (RELEASE_0_14, 10),
-        (RELEASE_0_15, 11),
-        (RELEASE_0_16, 12),
-        (RELEASE_0_17, 13),
-        (RELEASE_0_18, 13),
-        (RELEASE_0_19, 13),
-        (RELEASE_0_20, 14),
-    ],
-    indirect=["wheels"],
-    ids=["0.11.0", "0.12.0", "0.13.0", "0.14.0", "0.15.0", "0.16.0", "0.17.0", "0.18.0", "0.19.0", "0.20.0"],
-)
 @pytest.mark.parametrize("holds", [False, True], ids=["without a hold", "with a hold and back"])
-async def test_a_recent_release_is_upgraded_under_load(
-    tmp_path: Path, wheels: tuple[str, str], old_level: int, holds: bool
+async def test_the_previous_release_is_upgraded_under_load(
+    tmp_path: Path, wheels: tuple[str, str], holds: bool
 ) -> None:
     old_path, new_path = wheels
-    topology = Topology.create(tmp_path / "cluster", 3, redis=True)
-    topology.directory.mkdir()
-    topology.save()
+    topology = new_topology(tmp_path, 3, redis=True)
     # Snapshots are frequent, so that each version starts from one that the other has written.
     settings = {"KV_SNAPSHOT_LOG_BYTES": "64KiB", "KV_LOG_KEEP_BYTES": "0"}
     old, new = (Cluster(topology, env={**settings, "PYTHONPATH": path}) for path in (old_path, new_path))
-    held = Cluster(topology, env={**settings, "PYTHONPATH": new_path, "KV_FEATURE_LEVEL_MAX": str(old_level)})
+    held = Cluster(topology, env={**settings, "PYTHONPATH": new_path, "KV_FEATURE_LEVEL_MAX": str(FLOOR)})
 
     async def restart_each_node(version: Cluster, level_after: int) -> None:
         for name in topology.names:
-            assert await has_level(client, old_level)
-            assert old_level >= HINT_TTL or not load.heartbeats, "an older version could not apply them"
+            assert await has_level(client, FLOOR)
             await asyncio.to_thread(version.restart, name, 60.0)
             await load.progress()
             await check_reads_at_each_node(client, topology)
@@ -598,20 +262,18 @@ async def test_a_recent_release_is_upgraded_under_load(
     try:
         old.up()
         async with AsyncClient(topology.endpoints, timeout_s=60) as client:
-            await client.put("raises the level of 0.11.0", "v", ttl=3_600)
             load = MixedLoad(topology)
             try:
                 await load.progress()
                 if holds:
-                    await restart_each_node(held, old_level)
-                    if old_level < LEVEL:
-                        for command in ("status", "doctor"):
-                            printed = await asyncio.to_thread(kv, command)
-                            assert f"feature_level_max={old_level} on n1, n2, n3 holds" in printed
-                    await restart_each_node(old, old_level)
+                    await restart_each_node(held, FLOOR)
+                    for command in ("status", "doctor"):
+                        printed = await asyncio.to_thread(kv, command)
+                        assert f"feature_level_max={FLOOR} on n1, n2, n3 holds" in printed
+                    await restart_each_node(old, FLOOR)
                     known = {member.feature_level_known for member in (await client.cluster()).members}
-                    assert known <= {None, old_level}, "the old release should be running again"
-                    await restart_each_node(held, old_level)
+                    assert known == {FLOOR}, "the old release should be running again"
+                    await restart_each_node(held, FLOOR)
                 await restart_each_node(new, LEVEL)
                 await load.progress()
                 await eventually(lambda: len(load.heartbeats) >= 15)
@@ -625,13 +287,10 @@ async def test_a_recent_release_is_upgraded_under_load(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_0_12], indirect=True, ids=["0.12.0"])
-def test_releases_with_and_without_an_end_marker_take_turns_on_a_directory(tmp_path, wheels):
+def test_both_releases_take_turns_on_a_directory(tmp_path, wheels):
     """Each of them begins new segments of the journal and of the hint log, and removes those of the other."""
-    topology = Topology.create(tmp_path / "cluster", 1)
-    topology.directory.mkdir()
-    topology.save()
-    settings = {"KV_SNAPSHOT_LOG_BYTES": "8MiB", "KV_LOG_KEEP_BYTES": "0", "KV_FEATURE_LEVEL_MAX": "9"}
+    topology = new_topology(tmp_path, 1)
+    settings = {"KV_SNAPSHOT_LOG_BYTES": "8MiB", "KV_LOG_KEEP_BYTES": "0", "KV_FEATURE_LEVEL_MAX": str(FLOOR)}
     old, new = (Cluster(topology, env={**settings, "PYTHONPATH": path}) for path in wheels)
 
     try:
@@ -651,12 +310,9 @@ def test_releases_with_and_without_an_end_marker_take_turns_on_a_directory(tmp_p
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_0_14], indirect=True, ids=["0.14.0"])
 def test_pending_writes_at_level_one_survive_an_upgrade(tmp_path, wheels):
     """Each node is upgraded while it holds pending writes. The first hands them off to an old leader."""
-    topology = Topology.create(tmp_path / "cluster", 3)
-    topology.directory.mkdir()
-    topology.save()
+    topology = new_topology(tmp_path, 3)
     old, new = (Cluster(topology, env={"PYTHONPATH": path}) for path in wheels)
     versions = dict.fromkeys(topology.names, old)
     expected = {}
