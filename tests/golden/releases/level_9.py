@@ -21,13 +21,6 @@ def set_bound(client: HttpClient, database: int, size: int) -> None:
     client("PUT", f"/v1/settings/db{database}_bytes_max", {"value": size})
 
 
-def write_before_upgrade(client: HttpClient, port: int) -> None:
-    """At level 8, write keys whose overhead the upgrade exempts, and a cached key that it pins."""
-    set_bound(client, 4, BOUND_BYTES)
-    client("PUT", "/v1/settings/db4_evict", {"value": 1})
-    redis(port, ["XADD older-stream 1-1 f v", "SADD older-set a", "SELECT 4", f"SET older v EX {LONG_S}"])
-
-
 def write(client: HttpClient, port: int) -> dict:
     """Write everything, and enable auth. Returns the further arguments of `observe`."""
     for database, policy in POLICIES.items():

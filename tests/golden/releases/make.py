@@ -511,10 +511,11 @@ class DataSetWriter:
     def features_of_level_9(self, origin: str) -> None:
         """Write two data sets of one node with the features of level 9: in its journal, and in a snapshot.
 
-        `origin` is how its cluster reached that level: "founded", "upgraded", or "restored" from snapshot.kvsnap.
+        `origin` is how its cluster reached that level: "founded", or "restored" from snapshot.kvsnap. The sets
+        `upgraded-*` come from releases that could still run at level 8.
         """
         (port, _) = free_ports(["n1"])["n1"]
-        settings = [f"--listen-redis=127.0.0.1:{port}", f"--feature-level-max={8 if origin == 'upgraded' else 0}"]
+        settings = [f"--listen-redis=127.0.0.1:{port}"]
         if origin == "restored":
             (self.scratch / origin).mkdir()
             restore = [self.kv, "snapshot", "restore", self.folder / "snapshot.kvsnap"]
@@ -522,11 +523,6 @@ class DataSetWriter:
         with ExitStack() as stack:
             (node,) = self.nodes(stack, origin, 1, settings)
             client = node.client
-            if origin == "upgraded":
-                level_9.write_before_upgrade(client, port)
-                node.stop()
-                node.start("--feature-level-max=0")
-                wait_until(lambda: client.ready() and client.metric("kv_feature_level") > 8, "the level does not rise")
             compacted = [client("PUT", "/v1/kv/shared", b"first")["revision"] for _ in range(2)][-1]
             client("POST", "/v1/compact", {"revision": compacted})
             arguments = level_9.write(client, port)
@@ -643,7 +639,7 @@ def main(kv: str, folder: Path) -> None:
             data_sets.cluster(prefix, settings)
         data_sets.collections()
         data_sets.expiring()
-        for origin in ("founded", "upgraded", "restored"):
+        for origin in ("founded", "restored"):
             data_sets.features_of_level_9(origin)
         for data_set in LATER_LEVELS:
             data_sets.features_of_later_level(data_set)
