@@ -1,9 +1,10 @@
-"""A disk that loses unsynced writes when its process exits, for machines that cannot mount a disk image.
+"""A disk that loses unsynced writes when its process exits. Unlike a disk image, it needs no root.
 
 `install` puts this layer between a node and the operating system. It buffers writes in memory until `File.sync`, and
 creations, renames and removals until `sync_dir`. Reads see the buffered changes, but the real files do not. So SIGKILL,
 or any other exit, leaves exactly what must survive a power loss; a clean shutdown has synced everything that matters. A
-node that skips an fsync loses acknowledged writes.
+node that skips an fsync loses acknowledged writes. So does one that does not wait for its end, or counts on it for
+writes that came after its beginning.
 
 Data, file sizes, truncations and file names are buffered. A new file has a hidden name until its directory is synced,
 and the next process removes leftover hidden files. Creating a directory is not buffered. Unsynced data is always lost
@@ -17,6 +18,7 @@ import functools
 import itertools
 import os
 import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -29,6 +31,7 @@ ENV_VARIABLE: Final = "KV_HELD_DISK"
 T = TypeVar("T")
 
 _HIDDEN_PREFIX: Final = ".held-"
+_SYNC_S: Final = 0.001  # other threads go on meanwhile. The page cache counts as durable, so no real sync is needed
 
 
 class _FileBuffer:
@@ -37,6 +40,12 @@ class _FileBuffer:
     def __init__(self, size: int) -> None:
         self.size = size
         self._changes: list[tuple[int, bytes | None]] = []
+        self._flushed = 0  # the number of earlier changes
+
+    @property
+    def changes_total(self) -> int:
+        """The number of changes so far, synced or not."""
+        return self._flushed + len(self._changes)
 
     def write(self, data: bytes, offset: int) -> None:
         self._changes.append((offset, bytes(data)))
@@ -62,16 +71,18 @@ class _FileBuffer:
         bytes_until_end_of_file = max(self.size - offset, 0)
         return bytes(content[:bytes_until_end_of_file])
 
-    def flush(self, fd: int) -> None:
-        """Apply the buffered changes to the real file, and clear them."""
-        for position, data in self._changes:
+    def flush(self, fd: int, changes_total: int) -> None:
+        """Apply the changes up to an earlier `changes_total` to the real file, and clear them."""
+        due = self._changes[: max(changes_total - self._flushed, 0)]
+        for position, data in due:
             if data is not None:
                 _write_fully(fd, data, position)
             elif position > os.fstat(fd).st_size:
                 file_calls.allocate(fd, position)
             else:
                 os.ftruncate(fd, position)
-        self._changes.clear()
+        del self._changes[: len(due)]
+        self._flushed += len(due)
 
 
 class _DirectoryBuffer:
@@ -173,7 +184,7 @@ class _UnsyncedChanges:
         return self._directories[real]
 
     def forget(self, path: str) -> None:
-        """Drop the buffer of a file that is about to be deleted, because its inode number may be reused."""
+        """Drop the buffer of a file that is new, or about to be deleted: inode numbers are reused."""
         stat = os.stat(path)
         self._files.pop((stat.st_dev, stat.st_ino), None)
 
@@ -189,8 +200,6 @@ def install() -> None:
     unsynced = _UnsyncedChanges()
     lock = threading.RLock()  # snapshots are written by a thread
     real_pread = OsFile.pread
-    real_sync = OsFile.sync
-    real_sync_dir = OsDisk.sync_dir
 
     def pwrite(file: OsFile, data: bytes, offset: int) -> None:
         unsynced.file_buffer(file).write(data, offset)
@@ -209,8 +218,12 @@ def install() -> None:
         unsynced.file_buffer(file).resize(size)
 
     def sync(file: OsFile) -> None:
-        unsynced.file_buffer(file).flush(file._fd)
-        real_sync(file)
+        with lock:
+            buffer = unsynced.file_buffer(file)
+            changes_total = buffer.changes_total
+        time.sleep(_SYNC_S)
+        with lock:
+            buffer.flush(file._fd, changes_total)
 
     def open_file(disk: OsDisk, path: str, *, create: bool = False) -> OsFile:
         directory, name = os.path.split(path)
@@ -219,7 +232,11 @@ def install() -> None:
             return OsFile(os.open(names.path(name), os.O_RDWR | os.O_CLOEXEC))
         if exists(disk, path):
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
-        return OsFile(os.open(names.create(name), os.O_RDWR | os.O_CLOEXEC | os.O_CREAT | os.O_EXCL, 0o600))
+
+        hidden = names.create(name)
+        file = OsFile(os.open(hidden, os.O_RDWR | os.O_CLOEXEC | os.O_CREAT | os.O_EXCL, 0o600))
+        unsynced.forget(hidden)  # its inode may be that of a file which was still read after its removal
+        return file
 
     def exists(_disk: OsDisk, path: str) -> bool:
         directory, name = os.path.split(path)
@@ -234,9 +251,10 @@ def install() -> None:
     def remove(_disk: OsDisk, path: str) -> None:
         unsynced.directory_buffer(os.path.dirname(path)).remove(os.path.basename(path))
 
-    def sync_dir(disk: OsDisk, directory: str) -> None:
-        unsynced.directory_buffer(directory).flush(unsynced.forget)
-        real_sync_dir(disk, directory)
+    def sync_dir(_disk: OsDisk, directory: str) -> None:
+        time.sleep(_SYNC_S)
+        with lock:
+            unsynced.directory_buffer(directory).flush(unsynced.forget)
 
     for owner, name, replacement in (
         (OsFile, "pwrite", pwrite),
@@ -244,15 +262,15 @@ def install() -> None:
         (OsFile, "size", size),
         (OsFile, "allocate", allocate),
         (OsFile, "truncate", truncate),
-        (OsFile, "sync", sync),
         (OsDisk, "open", open_file),
         (OsDisk, "exists", exists),
         (OsDisk, "list", list_directory),
         (OsDisk, "rename", rename),
         (OsDisk, "remove", remove),
-        (OsDisk, "sync_dir", sync_dir),
     ):
         setattr(owner, name, _with_lock(lock, replacement))
+    for owner, name, replacement in ((OsFile, "sync", sync), (OsDisk, "sync_dir", sync_dir)):
+        setattr(owner, name, replacement)
 
 
 def _with_lock(lock: threading.RLock, function: Callable[..., T]) -> Callable[..., T]:

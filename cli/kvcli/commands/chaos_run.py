@@ -120,20 +120,31 @@ def check_scenario(name: str) -> None:
 
 
 @command("run")
-@click.option("--nodes", type=click.IntRange(1, 15), help="Number of nodes.  [default: 5]")
+@click.option("--nodes", type=click.IntRange(1, 15), help="Number of nodes.  [default: 3]")
 @click.option("--workload", "workloads", metavar="W,...", help="Workloads to run.  [default: all; 'help' lists them]")
 @click.option("--protocol", "--door", "protocols", metavar="P,...", help="http, redis, etcd.  [default: http]")
-@click.option("--nemesis", "faults", metavar="F,...", help="Faults to inject, 'none' or 'all'.  [default: ten kinds]")
-@click.option("--time", "seconds", type=Seconds(0), metavar="SECONDS", help="Duration of the load.  [default: 60]")
+@click.option("--nemesis", "faults", metavar="F,...", help="Faults to inject, 'none' or 'all'.  [default: 18 kinds]")
+@click.option(
+    "--time",
+    "seconds",
+    type=Seconds(0),
+    metavar="SECONDS",
+    help="Duration of the load; longer if a fault has not had its turn.  [default: 60]",
+)
 @click.option("--seed", type=click.IntRange(0), help="Seed for faults and operations.  [default: 1]")
 @click.option(
     "--rate", "rate_hz", type=float, metavar="HZ", help="Operations per second; register adds reads.  [default: 300]"
 )
 @click.option(
-    "--held-disks",
+    "--held-disks/--real-disks",
+    default=None,
+    help="With held disks, a killed node loses unsynced data.  [default: held]",
+)
+@click.option(
+    "--production-sizes",
     is_flag=True,
     default=None,
-    help="Simulate power loss: a killed node loses unsynced data.",
+    help="Do not make segments, snapshots and the history small.",
 )
 @click.option(
     "--sealed",
@@ -227,6 +238,7 @@ def _print_result(result: "RunResult") -> None:
     )
     if document["verdict"] == "passed":
         _print_untested(document)
+    _print_differences(document)
 
     for check in document["checks"]:
         for finding in check["findings"][:_FINDINGS_PER_CHECK_MAX]:
@@ -243,11 +255,22 @@ def _print_untested(document: dict[str, Any]) -> None:
         "checks with nothing to judge": [f"{check['workload'] or 'all'}/{check['check']}" for check in undecided],
         "faults not injected": [*(skipped["fault"] for skipped in document["skipped"]), *document["not_reached"]],
         "faults not planned": document["not_planned"],
+        "without the fault agent": document.get("not_applied", []),
     }
     for what, names in untested.items():
-        if names:
-            line = f"not tested, {what}: {', '.join(names)}"
-            output.write_line(textwrap.fill(line, _WIDTH, subsequent_indent="  ", break_on_hyphens=False))
+        _print_list(f"not tested, {what}", names)
+
+
+def _print_differences(document: dict[str, Any]) -> None:
+    """Print how the nodes differed from a user's."""
+    sizes = [f"{setting['name']}={setting['value']}" for setting in document.get("changed_settings", [])]
+    _print_list("unlike a user's nodes", ["held disks", *sizes] if document.get("held_disks") else sizes)
+
+
+def _print_list(heading: str, names: list[str]) -> None:
+    if names:
+        line = f"{heading}: {', '.join(names)}"
+        output.write_line(textwrap.fill(line, _WIDTH, subsequent_indent="  ", break_on_hyphens=False))
 
 
 def print_excuses(counts: Mapping[str, int]) -> None:
@@ -279,7 +302,7 @@ def _caveats(document: dict[str, Any]) -> list[str]:
         caveats.append(document["problem"])
     caveats += [f"never injected: {skipped['fault']}, because {skipped['why']}" for skipped in document["skipped"]]
     if not_reached := document.get("not_reached"):
-        caveats.append(f"never injected: {', '.join(not_reached)}, because the run ended first (see --time)")
+        caveats.append(f"never injected: {', '.join(not_reached)}, because the run ended first")
     return caveats
 
 

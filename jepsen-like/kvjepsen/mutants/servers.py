@@ -41,6 +41,7 @@ from kvstore.model.results import APPLIED
 from kvstore.model.transactions import TARGET_CREATE_REVISION
 from kvstore.model.txn_steps import Comparison
 from kvstore.node.datatypes.queues import Handouts
+from kvstore.node.hinted.retirement import Retirement
 from kvstore.node.leases.lease_timers import LeaseTimers
 from kvstore.node.local.watches import Batch, Event, Watch
 from kvstore.node.reads.read_index import QuorumReads
@@ -172,6 +173,31 @@ def lost_tail() -> Patch:
 
     original = Journal.open
     return mock.patch.object(Journal, "open", open_and_truncate)
+
+
+def lost_hints() -> Patch:
+    """A node drops its last writes at level ONE when it starts."""
+
+    def open_and_truncate(*arguments: Any, **keywords: Any) -> Journal:
+        journal = original(*arguments, **keywords)
+        is_hint_log = not keywords.get("has_snapshots", True)
+        last_kept = max(journal.last_index - _LOST_TAIL_ENTRIES, journal.commit_index)
+        if is_hint_log and last_kept < journal.last_index:
+            journal.truncate(last_kept + 1)
+        return journal
+
+    original = Journal.open
+    return mock.patch.object(Journal, "open", open_and_truncate)
+
+
+def unreachable_member_holds_nothing() -> Patch:
+    """An unreachable voter is removed without force, although it may hold writes at level ONE."""
+
+    async def retire(self: Retirement, name: str, deadline: float) -> int:
+        return await original(self, name, deadline) or 0
+
+    original = Retirement.retire
+    return mock.patch.object(Retirement, "retire", retire)
 
 
 def commit_without_followers() -> Patch:
@@ -401,6 +427,8 @@ MUTANTS: Final[dict[str, tuple[Mutant, MutantSpec]]] = {
     "stale-read": (stale_read, MutantSpec(("register", "levels"), ("isolate-leader", "pause-leader"))),
     "lost-write": (lost_write, MutantSpec(("register", "append"), ("kill",))),
     "lost-tail": (lost_tail, MutantSpec(("register", "set", "counter"), ("kill-all",))),
+    "lost-hints": (lost_hints, MutantSpec(("register",), ("kill-isolated",))),
+    "unforced-removal": (unreachable_member_holds_nothing, MutantSpec(("register",), ("guards",))),
     "two-leaders": (commit_without_followers, MutantSpec(("register", "set"), ("isolate-leader",))),
     "dirty-read": (dirty_read, MutantSpec(("register", "append"), ("kill",))),
     "double-apply": (session_retries_reapplied, MutantSpec(("counter", "register"), ("cut-clients", "kill-leader"))),

@@ -270,7 +270,8 @@ class TornTail(Fault):
         try:
             for target in targets:
                 await in_thread(context.cluster.kill, target)
-                torn[target] = await in_thread(_tear_journal, context, target)
+                if tail := await in_thread(_tear_journal, context, target):
+                    torn[target] = tail
             yield injection
         finally:
             for target in targets:
@@ -283,10 +284,13 @@ class TornTail(Fault):
             injection.effects.append(f"{target} cut {len(tail.data):,} torn bytes at {tail.offset:,}")
 
 
-def _tear_journal(context: FaultContext, target: str) -> _TornWrite:
+def _tear_journal(context: FaultContext, target: str) -> _TornWrite | None:
+    """Returns None if the newest segment has no room for the write."""
     segment = newest_segment(context.cluster.topology.data_dir(target) / "journal", context.vault)
-    room = segment.size - segment.end
-    data = torn_group(segment, context.rng)[:room]
+    data = torn_group(segment, context.rng)
+    if segment.end + len(data) > segment.size:
+        return None
+
     with segment.path.open("r+b") as file:
         file.seek(segment.end)
         file.write(data)

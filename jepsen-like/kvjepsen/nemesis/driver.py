@@ -70,6 +70,7 @@ class Nemesis:
         """`failed_operations` returns the number of operations so far that were rejected or unanswered."""
         self.counts: Counter[str] = Counter()
         self.injected: list[InjectedFault] = []
+        self._completed: set[str] = set()
         self._context = context
         self._on_fault = on_fault
         self._failed_operations = failed_operations
@@ -98,6 +99,10 @@ class Nemesis:
                 if not remaining:
                     remaining = rng.sample(names, len(names))
                 await self.inject(remaining.pop(), stop)
+
+    def has_injected(self, names: Iterable[str]) -> bool:
+        """Whether each of these faults or pairs has been injected and healed."""
+        return self._completed.issuperset(names)
 
     async def inject(self, name: str, stop: asyncio.Event | None = None) -> list[InjectedFault]:
         """Inject the fault or pair of faults `name`, heal it, and wait until every node is ready.
@@ -137,6 +142,7 @@ class Nemesis:
             record.effects = [*injection.effects, *_observed_effects(before, after, scope)]
             self.counts[record.fault] += 1
             self._on_fault(record)
+        self._completed.add(name)
         return records
 
     def _record_start(self, fault: Fault, injection: Injection, leader: str | None) -> InjectedFault:

@@ -1,17 +1,20 @@
 """Base classes for faults. To add a kind of fault, write a class and list it in `kinds.py`."""
 
 import asyncio
+import itertools
 import random
+import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, TypeVar
 
-from kvcluster import privileged, probe
+from kvcluster import faults, privileged, probe
 from kvcluster.faults import Pair
-from kvcluster.supervisor import Cluster
+from kvcluster.supervisor import Cluster, NotReady
+from kvjepsen.checking.probes import Outcome
 from kvjepsen.overload import Operation
 from kvjepsen.programs import fault_agent
 from kvjepsen.programs.receiver import Receiver
@@ -20,6 +23,9 @@ from kvjepsen.run.capabilities import Requirement
 from kvjepsen.run.observer import Progress, in_thread
 from kvstore.client import AsyncClient
 from kvstore.encryption.envelope import NO_KEYS
+from kvstore.errors import KvError, LocalError
+
+T = TypeVar("T")
 
 # Followers wait for 300 to 500 ms of silence before an election. Most faults need not outlast one.
 DURATION_S: Final = (0.2, 1.4)
@@ -30,6 +36,8 @@ READY_S_MAX: Final = 30.0
 
 _METRICS_TRIES: Final = 10
 _METRICS_PAUSE_S: Final = 0.1
+_POLL_S: Final = 0.05
+_METRIC_S_MAX: Final = 60.0
 
 # The key that faults write to make the logs grow.
 FILLER_KEY: Final = b"nemesis/filler"
@@ -52,6 +60,7 @@ class FaultContext:
 
     - `affected_nodes`: nodes already targeted by the other fault of a pair.
     - `held_disks`: nodes lose unsynced data whenever they exit (kvjepsen.held_disk).
+    - `has_fault_agent`: nodes take commands (kvjepsen.programs.fault_agent).
     - `can_drop_packets`: this machine can drop packets. `loss`: the active packet loss, if any.
     - `vault`: the keys that decrypt the nodes' files.
     - `client_urls`: proxy URLs by node name, for clients that must not connect directly.
@@ -73,21 +82,71 @@ class FaultContext:
         self.memory_mib = 0
         self.founder: str | None = None
         self.held_disks = False
+        self.has_fault_agent = False
         self.can_drop_packets = False
         self.loss: privileged.PacketLoss | None = None
         self.client_urls: dict[str, str] = {}
         self.vault = NO_KEYS
         self.receiver: Receiver | None = None
         self.affected_nodes: set[str] = set()
+        self._prefixes = itertools.count(1)
 
     @property
     def names(self) -> list[str]:
         """The names of all nodes."""
         return self.cluster.topology.names
 
+    def others(self, name: str) -> list[str]:
+        """The names of all nodes but `name`."""
+        return [other for other in self.names if other != name]
+
     def client(self, timeout_s: float, endpoints: Sequence[str] = ()) -> AsyncClient:
         """A client for the fault's own requests, to all nodes unless `endpoints` names some."""
         return AsyncClient(endpoints or self.cluster.topology.endpoints, timeout_s=timeout_s, tls=self.cluster.tls)
+
+    def client_of(self, names: Sequence[str], timeout_s: float, *, batching: bool = False) -> AsyncClient:
+        """A client that stays with these nodes, even if they are removed."""
+        endpoints = [self.cluster.topology.node(name).http for name in names]
+        return AsyncClient(endpoints, timeout_s=timeout_s, tls=self.cluster.tls, discover=False, batching=batching)
+
+    def new_prefix(self) -> str:
+        """A prefix that no key has yet."""
+        return f"nemesis/{next(self._prefixes)}/"
+
+    def record_probe(self, node: str, check: str, what: str, outcome: Outcome) -> None:
+        """Record the outcome of a request to `node`, for kvjepsen.checking.probes."""
+        self.observe(node, {"probe": check, "what": what, "outcome": outcome})
+
+    async def insist(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Repeat `request` until it succeeds. Raises NotReady if that takes too long, or a node has exited."""
+        deadline = time.monotonic() + 2 * READY_S_MAX
+        while True:
+            try:
+                return await request()
+            except (KvError, LocalError) as error:
+                await in_thread(self.cluster.check_alive, self.names)
+                if time.monotonic() >= deadline:
+                    raise NotReady(f"a request that the cluster should serve keeps failing: {error}") from error
+            await asyncio.sleep(_POLL_S)
+
+    @asynccontextmanager
+    async def cut_off(self, names: Sequence[str]) -> AsyncIterator[list[Pair]]:
+        """Reset the links of these nodes during the block, and yield them. Nothing that is sent meanwhile arrives."""
+        links = self.links_of(names)
+        if not links:  # a cluster of one
+            yield links
+            return
+
+        try:
+            await in_thread(faults.reset, self.cluster.topology, links)
+            yield links
+        finally:
+            await in_thread(faults.heal, self.cluster.topology)
+
+    async def kill_at_once(self, names: Sequence[str]) -> None:
+        """Kill these nodes, at nearly the same moment. Raises NotReady if a node has exited by itself."""
+        await in_thread(self.cluster.check_alive, self.names)
+        await asyncio.gather(*(in_thread(self.cluster.kill, name) for name in names))
 
     async def leader(self) -> str | None:
         """Return the current leader, or None."""
@@ -132,6 +191,10 @@ class FaultContext:
         """Every (source, target) pair of different nodes."""
         return [(link.source, link.target) for link in self.cluster.topology.links]
 
+    def links_of(self, names: Sequence[str]) -> list[Pair]:
+        """The links from and to these nodes."""
+        return [pair for pair in self.links if set(pair) & set(names)]
+
     async def send_command(self, names: list[str], **command: Any) -> None:
         """Send a command to the fault agent in each of these nodes; see kvjepsen.programs.fault_agent."""
         for name in names:
@@ -145,6 +208,19 @@ class FaultContext:
                 return value
             await asyncio.sleep(_METRICS_PAUSE_S)
         return 0.0
+
+    async def wait_metric_above(self, name: str, sample: str, bound: float, failure: str) -> None:
+        """Poll the metric `sample` of node `name` until it exceeds `bound`. Raises NotReady."""
+        deadline = time.monotonic() + _METRIC_S_MAX
+        while await self.metric(name, sample) <= bound:
+            await in_thread(self.cluster.check_alive, [name])
+            if time.monotonic() >= deadline:
+                raise NotReady(f"{failure} at {name} within {_METRIC_S_MAX:g} s")
+            await asyncio.sleep(_POLL_S)
+
+    async def wait_until_responding(self, name: str) -> None:
+        """Wait until node `name` has started, with or without a leader. Raises NotReady."""
+        await self.wait_metric_above(name, "kv_raft_last_index", bound=0, failure="the start did not finish")
 
 
 @dataclass
@@ -177,6 +253,7 @@ class Fault(ABC):
     needs_workers: ClassVar[bool] = False
     workload: ClassVar[str] = ""  # the workload that it requires; empty for any
     conflicts: ClassVar[tuple[str, ...]] = ()  # workloads that cannot run with it
+    probes: ClassVar[tuple[str, ...]] = ()  # the checks of kvjepsen.checking.probes that it makes requests for
 
     @asynccontextmanager
     async def prepare(self, context: FaultContext) -> AsyncIterator[None]:

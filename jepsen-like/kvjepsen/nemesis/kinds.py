@@ -3,9 +3,12 @@
 from typing import Final
 
 from kvjepsen.nemesis.clocks import ClockDrift, ClockJump, ClockSet, Reboot
+from kvjepsen.nemesis.crashes import CrashAfterSegment, CrashAfterSnapshot, KillIsolated
 from kvjepsen.nemesis.disks import BitFlip, DiskFull, SlowStorage, SlowSync, TornTail
 from kvjepsen.nemesis.fault import Fault
-from kvjepsen.nemesis.members import Lag, Membership
+from kvjepsen.nemesis.guards import Guards
+from kvjepsen.nemesis.lag import CrashDuringInstallation, Lag
+from kvjepsen.nemesis.members import Membership
 from kvjepsen.nemesis.memory import MemoryFull
 from kvjepsen.nemesis.network import (
     Bridge,
@@ -43,6 +46,10 @@ FAULTS: Final[dict[str, Fault]] = {
         KillLeader(),
         KillAll(),
         KillStarting(),
+        KillIsolated(),
+        CrashAfterSegment(),
+        CrashAfterSnapshot(),
+        CrashDuringInstallation(),
         Pause(),
         PauseLeader(),
         RollingRestart(),
@@ -61,6 +68,7 @@ FAULTS: Final[dict[str, Fault]] = {
         TornTail(),
         BitFlip(),
         Membership(),
+        Guards(),
         DiskFull(),
         MemoryFull(),
         Overload(),

@@ -1,4 +1,4 @@
-"""Membership changes, and a follower that falls so far behind that it needs a snapshot."""
+"""Membership changes: a member is removed under load, wiped, and added again, as a learner and then as a voter."""
 
 import asyncio
 import random
@@ -10,14 +10,14 @@ from typing import Any, Final
 
 from kvcluster import faults
 from kvcluster.supervisor import Cluster, NotReady
+from kvjepsen.checking.probes import GUARDS, SURVIVAL
+from kvjepsen.nemesis import guards
 from kvjepsen.nemesis.fault import FILLER_KEY, READY_S_MAX, Fault, FaultContext, Injection
+from kvjepsen.nemesis.survival import LastWrites
 from kvjepsen.run.capabilities import Requirement
 from kvjepsen.run.observer import in_thread
-from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
-
-# Membership changes: a member is removed under load, wiped, and added again, first as a learner and then as a voter.
 
 _RESPONSE_S_MAX: Final = 5.0
 _POLL_S: Final = 0.05
@@ -25,7 +25,8 @@ _POLL_S: Final = 0.05
 _FOUNDER_WRITES: Final = 48
 _FOUNDER_VALUE_BYTES: Final = 64 << 10
 _CATCH_UP_MBIT_PER_S: Final = 24.0
-_INTERRUPTION_S: Final = 1.5  # several election timeouts
+_HANDOFF_DELAY_MS: Final = 20  # so that writes at ONE are pending when the removal begins
+_INTERRUPTION_S: Final = 1.0  # several election timeouts
 _COMMIT_INDEX_METRIC: Final = "kv_raft_commit_index"
 
 
@@ -40,38 +41,44 @@ class Membership(Fault):
     title = "a member is removed, wiped, and added again until it votes"
     needs = frozenset({Requirement.PROCESSES, Requirement.LINKS})
     nodes_min = 3
+    probes = (GUARDS, SURVIVAL)
 
     @asynccontextmanager
     async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
         target = context.founder if context.founder and context.rng.random() < 0.5 else context.random_node()
-        await remove_member(context, target, force=False)
-        injection = Injection([target], effects=[f"{target} removed"])
-        try:
-            await in_thread(context.cluster.kill, target)
-            yield injection
-        finally:
-            await wipe_member(context, target)
-            interruption = await self._add_and_interrupt(context, target)
-            await _wait_until_voter(context, target)
+        injection = Injection([target], duration_s=0.0)
+        yield injection
+
+        writes = LastWrites(context, [target], ("one",))
+        await in_thread(faults.delay, context.cluster.topology, context.links_of([target]), _HANDOFF_DELAY_MS)
+        async with writes.writing():
+            await remove_member(context, target, force=False)
+            await guards.try_removed_member(context, target)
+        await in_thread(faults.heal, context.cluster.topology)
+        injection.effects.append(f"{target} removed")
+
+        await in_thread(context.cluster.kill, target)
+        await wipe_member(context, target)
+        interruption = await self._add_and_interrupt(context, target)
+        await _wait_until_voter(context, target)
         injection.effects.append(f"{target} added, {interruption} while it caught up, and votes")
+        await writes.check_healed()
 
     async def _add_and_interrupt(self, context: FaultContext, target: str) -> str:
         """Add `target`. Once it has its first entries, cut it off, and perhaps restart it. Returns what was done."""
         cluster = context.cluster
         restarts = context.rng.random() < 0.5
-        links = [pair for pair in context.links if target in pair]
+        links = context.links_of([target])
 
         await in_thread(faults.throttle, cluster.topology, links, _CATCH_UP_MBIT_PER_S)
         try:
             await _add_learner(context, target)
-            await _wait_metric_above(context, target, _COMMIT_INDEX_METRIC, bound=1, failure="no entry arrived")
+            await context.wait_metric_above(target, _COMMIT_INDEX_METRIC, bound=1, failure="no entry arrived")
             await in_thread(faults.stall, cluster.topology, links)
             if restarts:
                 await in_thread(cluster.kill, target)
                 await in_thread(cluster.start, target)
-                await _wait_metric_above(
-                    context, target, _COMMIT_INDEX_METRIC, bound=0, failure="the restart did not finish"
-                )
+                await context.wait_until_responding(target)
             await asyncio.sleep(_INTERRUPTION_S)
         finally:
             await in_thread(faults.heal, cluster.topology)
@@ -164,6 +171,7 @@ async def _request_until(
                 target_entry = next((member for member in view["members"] if member["name"] == target), None)
                 if condition(target_entry):
                     return
+            await in_thread(context.cluster.check_alive, [target] if request is None else [])
             if time.monotonic() >= deadline:
                 raise NotReady(f"{target} {failure} within {READY_S_MAX:g} s. {problem}")
 
@@ -186,64 +194,3 @@ def _empty_data_directory(context: FaultContext, target: str) -> None:
             shutil.rmtree(entry)
         else:
             entry.unlink()
-
-
-# Lag: a follower stays down until the others have compacted the log entries it needs, so it must install a snapshot.
-#
-# The nodes must take snapshots often (KV_SNAPSHOT_LOG_BYTES). The fault writes a few MiB itself.
-
-_LAG_S_MAX: Final = 60.0
-_FILLER_BYTES: Final = 3 * limits.SEGMENT_BYTES
-_SNAPSHOTS_TAKEN_METRIC: Final = "kv_snapshots_taken_total"
-_SNAPSHOTS_INSTALLED_METRIC: Final = "kv_snapshots_installed_total"
-
-
-class Lag(Fault):
-    """Keeps a follower down until the others have compacted the entries that it lacks, so that it needs a snapshot.
-
-    Logs are compacted in whole segments, so the fault writes several segments of data meanwhile.
-    """
-
-    name = "lag"
-    title = "a follower stays down until the log is compacted, and then needs a snapshot"
-    nodes_min = 3
-
-    @asynccontextmanager
-    async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
-        leader = await context.leader()
-        target = context.rng.choice([name for name in context.names if name != leader])
-        others = [name for name in context.names if name != target]
-
-        await in_thread(context.cluster.kill, target)
-        injection = Injection([target], duration_s=0.0)
-        try:
-            yield injection
-            await self._force_compaction(context, others)
-        finally:
-            await in_thread(context.cluster.start, target)
-
-        await in_thread(context.cluster.wait_ready, [target], READY_S_MAX)
-        await _wait_metric_above(
-            context, target, _SNAPSHOTS_INSTALLED_METRIC, bound=0, failure="no snapshot was installed"
-        )
-        injection.effects.append(f"{target} installed a snapshot")
-
-    async def _force_compaction(self, context: FaultContext, others: list[str]) -> None:
-        endpoints = [context.cluster.topology.node(name).http for name in others]
-        async with context.client(_LAG_S_MAX, endpoints) as client:
-            for _ in range(_FILLER_BYTES // limits.VALUE_BYTES_MAX):
-                await client.put(FILLER_KEY, context.rng.randbytes(limits.VALUE_BYTES_MAX))
-
-            before = [await context.metric(name, _SNAPSHOTS_TAKEN_METRIC) for name in others]
-            for name, taken in zip(others, before, strict=True):
-                await _wait_metric_above(context, name, _SNAPSHOTS_TAKEN_METRIC, taken, "no snapshot was taken")
-            await client.put(FILLER_KEY, b"")  # leave no large value behind
-
-
-async def _wait_metric_above(context: FaultContext, name: str, sample: str, bound: float, failure: str) -> None:
-    """Poll the metric `sample` of node `name` until it exceeds `bound`. Raises NotReady."""
-    deadline = time.monotonic() + _LAG_S_MAX
-    while await context.metric(name, sample) <= bound:
-        if time.monotonic() >= deadline:
-            raise NotReady(f"{failure} at {name} within {_LAG_S_MAX:g} s")
-        await asyncio.sleep(_POLL_S)

@@ -51,7 +51,7 @@ class Delay(_LinkFault):
     async def start(self, context: FaultContext, injection: Injection) -> None:
         milliseconds = context.rng.randint(*_DELAY_RANGE_MS)
         injection.detail = f"{milliseconds} ms"
-        pairs = [pair for pair in context.links if any(end in injection.nodes for end in pair)]
+        pairs = context.links_of(injection.nodes)
         await in_thread(faults.delay, context.cluster.topology, pairs, milliseconds)
 
 
@@ -99,12 +99,13 @@ async def _stop_dropping(context: FaultContext, injection: Injection) -> None:
 
 # Connections between the nodes are reset repeatedly, and can reconnect at once.
 
-_RESET_COUNT: Final = (3, 12)
+_RESET_COUNT: Final = (6, 12)
 _MEAN_PAUSE_S: Final = 0.08
+_IN_FLIGHT_MS: Final = 30
 
 
 class Reset(Fault):
-    """Resets random links several times."""
+    """Resets random links several times, while requests and responses are on their way."""
 
     name = "reset"
     title = "connections between nodes are reset, many times in a row"
@@ -120,6 +121,10 @@ class Reset(Fault):
 
         # The resets are the fault's whole duration, so they follow the `yield`, which takes no time.
         for _ in range(times):
+            # Without a delay, a reset on loopback would hardly ever fall between a request and its response.
+            await in_thread(faults.delay, topology, None, _IN_FLIGHT_MS)
+            await asyncio.sleep(rng.uniform(2, 4) * _IN_FLIGHT_MS / 1_000)
+
             link_count = rng.randint(1, len(context.links))
             await in_thread(faults.reset, topology, rng.sample(context.links, link_count))
             await in_thread(faults.heal, topology)

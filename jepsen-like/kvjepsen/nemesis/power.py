@@ -1,69 +1,78 @@
-"""Power loss on one node, several or all: unsynced data is lost. Before the load starts, each node's data directory is
-moved onto a file system in a disk image. To inject the fault, the victims are paused (SIGSTOP) so that they acknowledge
-nothing more, their images are copied, and they are killed and restarted on the copies. A skipped fsync really loses
-data here, whereas SIGKILL alone loses nothing that was written.
+"""Power loss on one node, several or all: unsynced data is lost. The victims are paused (SIGSTOP) so that they
+acknowledge nothing more. With held disks (kvjepsen.held_disk), it is then enough to kill them.
 
-If images cannot be mounted, the nodes buffer unsynced data in memory (kvjepsen.held_disk), and pausing and killing them
-is enough.
+Otherwise SIGKILL loses nothing that was written. So before the load starts, each node's data directory is moved onto a
+file system in a disk image. The victims' images are copied, and they are killed and restarted on the copies.
 """
 
 import asyncio
 import shutil
-from collections.abc import AsyncIterator, Awaitable, Iterable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
 from kvcluster.privileged import DiskImage, copy_tree
+from kvjepsen.checking.probes import SURVIVAL
 from kvjepsen.nemesis.fault import READY_S_MAX, Fault, FaultContext, Injection
+from kvjepsen.nemesis.survival import LastWrites
 from kvjepsen.run.capabilities import Requirement
-from kvjepsen.run.observer import in_thread
+from kvjepsen.run.observer import gather_all, in_thread
 from kvstore.util.plurals import plural
 
 _IMAGE_BYTES: Final = 256 << 20
 _ALL_NODES_PROBABILITY: Final = 0.6
+_SYNC_MS: Final = (5, 25)  # so that some sync is always under way
 
 
 class PowerLoss(Fault):
     """Simulates a power loss, in which nodes lose their unsynced data.
 
-    It usually targets all nodes, because surviving nodes would restore the lost data and hide a missing sync.
+    It targets all nodes the first time and usually later, because survivors would hide a missing sync.
     """
 
     name = "power"
     title = "power loss: unsynced data is gone, for one node, some, or all"
     needs = frozenset({Requirement.PROCESSES, Requirement.UNSYNCED})
     nodes_min = 1
+    probes = (SURVIVAL,)
 
     def __init__(self) -> None:
         self._images: dict[str, _DiskImagePower] = {}
+        self._is_first = True
 
     @asynccontextmanager
     async def prepare(self, context: FaultContext) -> AsyncIterator[None]:
         self._images = {} if context.held_disks else {name: _DiskImagePower(context, name) for name in context.names}
+        self._is_first = True
         try:
-            await _gather_all(image.set_up() for image in self._images.values())
+            await gather_all(image.set_up() for image in self._images.values())
             await in_thread(context.cluster.wait_ready, context.names, READY_S_MAX)
             yield
         finally:
-            await _gather_all(image.tear_down() for image in self._images.values())
+            await gather_all(image.tear_down() for image in self._images.values())
 
     @asynccontextmanager
     async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
-        targets = context.names if context.rng.random() < _ALL_NODES_PROBABILITY else context.random_minority()
+        hits_all = self._is_first or context.rng.random() < _ALL_NODES_PROBABILITY
+        self._is_first = False
+        targets = context.names if hits_all else context.random_minority()
         injection = Injection(targets, "simulated disks" if context.held_disks else "", duration_s=0.0)
         yield injection
 
-        await asyncio.gather(*(in_thread(context.cluster.pause, name) for name in targets))
-        await asyncio.gather(*(self._cut_power(context, name) for name in targets))
-        injection.effects.append(f"{plural(len(targets), 'node')} restarted on synced data only")
+        if context.has_fault_agent:
+            await context.send_command(targets, slow_sync_ms=list(_SYNC_MS))
+        writes = LastWrites(context, targets, ("one", "quorum", "all"))
+        async with writes.writing():
+            await asyncio.gather(*(in_thread(context.cluster.pause, name) for name in targets))
 
-    async def _cut_power(self, context: FaultContext, name: str) -> None:
         if context.held_disks:
-            await in_thread(context.cluster.kill, name)
+            await context.kill_at_once(targets)
         else:
-            await self._images[name].cut_power()
-        await in_thread(context.cluster.start, name)
+            await gather_all(self._images[name].cut_power() for name in targets)
+        await writes.restart_cut_off(targets)
+        injection.effects.append(f"{plural(len(targets), 'node')} restarted on synced data only")
+        await writes.check_healed()
 
 
 class _DiskImagePower:
@@ -136,10 +145,3 @@ def _restore(original: Path, data: Path) -> None:
     if data.exists():
         shutil.rmtree(data)
     original.rename(data)
-
-
-async def _gather_all(awaitables: Iterable[Awaitable[None]]) -> None:
-    """Await all of `awaitables`, even if some fail, then raise the first exception."""
-    for result in await asyncio.gather(*awaitables, return_exceptions=True):
-        if isinstance(result, BaseException):
-            raise result

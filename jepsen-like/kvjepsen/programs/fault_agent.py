@@ -13,12 +13,14 @@ followed by SIGUSR1. It confirms by writing the command's number to `done.json`.
     {"number": 7, "data_room": 65536}           let stored data grow by this many bytes; null restores the limit
     {"number": 8, "workers": "pause"}           kill, pause or resume all workers, or cut, heal or break their links
     {"number": 9, "memory_low": true}           show the memory guard a limit that is used up
+    {"number": 10, "freeze_after": [".seg", 2]} stop as by SIGSTOP, once a file has been renamed to such a name and
+                                                this many syncs of files or directories have followed
 
 The wall clock is patched in the module `time`, because under libfaketime 0.9.10 `time.sleep` of Python 3.11 fails with
 EINVAL. `set_boot_clocks` sets both clocks of a stopped node for its next start.
 
 `send_command` sends a command to a node of a cluster started with `program=PROGRAM`. If KV_HELD_DISK is set, the node
-loses its unsynced data when it exits (kvjepsen.held_disk).
+loses its unsynced data when it exits (kvjepsen.held_disk). For KV_SMALL_SIZES, see kvjepsen.programs.small_sizes.
 """
 
 import errno
@@ -35,6 +37,7 @@ from kvcluster import processes
 from kvcluster.supervisor import PROGRAM as KV
 from kvcluster.supervisor import Cluster, NotReady
 from kvjepsen import held_disk
+from kvjepsen.programs import small_sizes
 from kvstore.node.node import Node
 from kvstore.raft.leader import Leadership
 from kvstore.runtime.memory import MemoryLimit
@@ -46,6 +49,7 @@ from kvstore.util.clock import SystemClock
 from kvstore.workers.pool import Pool, Worker
 
 PROGRAM: Final = "kvjepsen.programs.fault_agent"
+INTERFACE: Final = 1  # raise it with each change of the commands or variables: `--kv` uses only an agent with the same
 
 _COMMAND_FILE: Final = "command.json"
 _CONFIRMATION_FILE: Final = "done.json"
@@ -104,6 +108,8 @@ class _ActiveFaults:
         self.memory_low = False
         self.entries: tuple[list[str], int | None] | None = None
         self._clock = _WallClockError(offset_ms=0.0, rate=1.0, since=time.monotonic())
+        self._freeze_after: tuple[str, int] | None = None
+        self._syncs_until_freeze: int | None = None  # set by the rename
 
         # The original limits, which are restored when their fault ends.
         self._data_bytes_max: int | None = None  # None until the first "data_room"
@@ -113,6 +119,21 @@ class _ActiveFaults:
         shortest_ms, longest_ms = self.slow_sync_ms
         if longest_ms:
             time.sleep(random.uniform(shortest_ms, longest_ms) / 1_000)
+
+    def on_rename(self, target: str) -> None:
+        if self._freeze_after is not None and target.endswith(self._freeze_after[0]):
+            _, self._syncs_until_freeze = self._freeze_after
+            self._freeze_after = None
+            self._freeze_if_due()
+
+    def on_synced(self) -> None:
+        if self._syncs_until_freeze is not None:
+            self._syncs_until_freeze -= 1
+            self._freeze_if_due()
+
+    def _freeze_if_due(self) -> None:
+        if self._syncs_until_freeze is not None and self._syncs_until_freeze <= 0:
+            signal.raise_signal(signal.SIGSTOP)  # unlike an exit, this cannot be mistaken for a failure of the node
 
     def handle_command(self, _signal: int, _frame: object) -> None:
         with open(_COMMAND_FILE) as file:
@@ -140,6 +161,8 @@ class _ActiveFaults:
             self._corrupt_value(command["alter"].encode())
 
         write_atomically(_CONFIRMATION_FILE, json.dumps(command["number"]), durable=False)
+        if "freeze_after" in command:  # only now, or another thread could freeze the process before it has confirmed
+            self._freeze_after = tuple(command["freeze_after"])
 
     def install_clocks(self) -> None:
         """Patch this process's clocks, starting from the offsets of `set_boot_clocks`, if any."""
@@ -235,6 +258,7 @@ def _inject_worker_fault(worker: Worker, action: str) -> None:
 def main() -> None:
     """Install the fault hooks and the SIGUSR1 handler, then run `kv`."""
     held_disk.install_if_enabled()
+    small_sizes.install_if_enabled()
     faults = _ActiveFaults()
     faults.install_clocks()
     _install_hooks(faults)
@@ -247,6 +271,8 @@ def _install_hooks(faults: _ActiveFaults) -> None:
     """Replace methods of the store with ones that obey `faults`."""
     real_start = Node.start
     real_sync = OsFile.sync
+    real_sync_dir = OsDisk.sync_dir
+    real_rename = OsDisk.rename
     real_allocate = OsFile.allocate
     real_free_bytes = OsDisk.free_bytes
     real_start_pool = Pool.start
@@ -270,6 +296,15 @@ def _install_hooks(faults: _ActiveFaults) -> None:
     def sync(file: OsFile) -> None:
         faults.delay_sync()
         real_sync(file)
+        faults.on_synced()
+
+    def sync_dir(disk: OsDisk, directory: str) -> None:
+        real_sync_dir(disk, directory)
+        faults.on_synced()
+
+    def rename(disk: OsDisk, source: str, target: str) -> None:
+        real_rename(disk, source, target)
+        faults.on_rename(target)
 
     def allocate(file: OsFile, size: int) -> None:
         if size > file.size():
@@ -288,6 +323,8 @@ def _install_hooks(faults: _ActiveFaults) -> None:
         (Node, "start", start_node),
         (Pool, "start", start_pool),
         (OsFile, "sync", sync),
+        (OsDisk, "sync_dir", sync_dir),
+        (OsDisk, "rename", rename),
         (OsFile, "allocate", allocate),
         (OsDisk, "free_bytes", free_bytes),
     ):

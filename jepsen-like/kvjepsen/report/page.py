@@ -83,6 +83,9 @@ def _verdict_reasons(run: Run) -> Iterator[Html]:
     untested = [*(skipped.fault for skipped in results.skipped), *results.not_reached]
     if untested:
         yield tag("p", tag("strong", "Never injected: "), markup.name_list(untested), class_="reason")
+    if results.not_applied:
+        message = f"{markup.name_list(results.not_applied)}. The nodes ran without the fault agent."
+        yield tag("p", tag("strong", "Not tested: "), message, class_="reason")
     if results.verdict == "passed" and results.not_planned:
         names = ", ".join(results.not_planned[: limits.REPORT_ROWS_MAX])
         yield tag("p", tag("strong", "Faults not planned: "), names, class_="reason")
@@ -450,6 +453,7 @@ def _sections(run: Run) -> list[Html]:
             plots.draw_throughput(run),
         ),
         _section("one", "Level ONE: late, superseded, stale", draw_level_one(run)),
+        _section("settings", "How the nodes differ from a user's", _settings_section(run.results)),
         _section("again", "Run it again", *_replay_section(run)),
     ]
 
@@ -465,6 +469,17 @@ def _sections(run: Run) -> list[Html]:
 
 def _section(anchor: str, title: str, *content: Child) -> Html:
     return tag("section", tag("h2", title), *content, id=anchor)
+
+
+def _settings_section(results: Results) -> Html:
+    disks = markup.paragraph("Disks were held: a node that was killed lost all that it had not synced.")
+    settings = results.changed_settings[: limits.REPORT_ROWS_MAX]
+    rows = [[setting.name, f"{setting.value:,}", f"{setting.default:,}"] for setting in settings]
+    sizes = join(
+        markup.paragraph("Small sizes make rare paths common. Those in upper case are internal."),
+        markup.table(["size", "in this run", "default"], rows, "figures"),
+    )
+    return join(disks if results.held_disks else None, sizes if rows else markup.note("The run changed no size."))
 
 
 def _replay_section(run: Run) -> list[Html]:

@@ -79,6 +79,14 @@ class SkippedFault(msgspec.Struct):
     why: str
 
 
+class ChangedSetting(msgspec.Struct):
+    """A setting or an internal size of the nodes that differs from a user's."""
+
+    name: str
+    value: int
+    default: int
+
+
 class FindingRecord(msgspec.Struct):
     """One violation. `ops` are the indices (`i`) of the history lines that prove it."""
 
@@ -129,6 +137,9 @@ class Results(msgspec.Struct):
     skipped: list[SkippedFault] = []
     not_reached: list[str] = []  # the faults whose turn did not come before the run ended
     not_planned: list[str] = []  # the kinds of faults that the run was not asked to inject
+    held_disks: bool = False
+    changed_settings: list[ChangedSetting] = []
+    not_applied: list[str] = []  # what the plan asked for, but nodes without the fault agent cannot do
     checks: list[Check] = []
     vacuous: list[str] = []  # the reasons why the run proves too little
     problem: str | None = None  # the error that aborted the run

@@ -3,7 +3,7 @@
 import asyncio
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
@@ -177,3 +177,10 @@ async def in_thread(call: Callable[P, T], *arguments: P.args, **keywords: P.kwar
         with suppress(Exception):
             await result
         raise
+
+
+async def gather_all(awaitables: Iterable[Awaitable[None]]) -> None:
+    """Await all of `awaitables`, even if some fail, then raise the first exception."""
+    for result in await asyncio.gather(*awaitables, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result

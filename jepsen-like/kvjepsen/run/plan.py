@@ -32,14 +32,22 @@ from kvstore.util.text_files import read_text
 SCENARIOS: Final = Path(__file__).parents[1] / "scenarios"
 
 DEFAULT_FAULTS: Final = (
-    "kill",
     "kill-leader",
+    "kill-isolated",
+    "power",
+    "crash-segment",
+    "crash-snapshot",
+    "crash-install",
     "pause-leader",
     "halves",
     "isolate-leader",
     "one-way",
     "delay",
+    "reset",
     "stall",
+    "lag",
+    "membership",
+    "guards",
     "slow-fsync",
     "transfer",
 )
@@ -54,9 +62,11 @@ class BadPlan(LocalError):
 class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The parameters of a run.
 
+    - `seconds`: the duration of the load, which goes on until every fault has been injected.
     - `rate_hz`: operations per second, over all workloads.
     - `expected`: the required verdict, for example "failed" for a mutant.
-    - `held_disks`: simulate power loss with kvjepsen.held_disk, even if disk images can be mounted.
+    - `held_disks`: a killed node loses unsynced data (kvjepsen.held_disk). Else `power` mounts images, if it can.
+    - `production_sizes`: segments, snapshots and the history are as large as a user's.
     - `protocols`: the protocols that clients use, round-robin. A workload uses those that it supports.
     - `sealed`: the nodes have the settings of `kv cluster init`, and encrypt their data at rest.
     - `scenario`: the name of the selected scenario, or "".
@@ -65,14 +75,15 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     title: str = ""
-    nodes: int = 5
+    nodes: int = 3
     workloads: tuple[str, ...] = usable_workloads((HTTP,), sealed=False)
     faults: tuple[str, ...] = DEFAULT_FAULTS
     seconds: float = 60.0
     seed: int = 1
     rate_hz: float = 300.0
     expected: Literal["passed", "failed"] = "passed"
-    held_disks: bool = False
+    held_disks: bool = True
+    production_sizes: bool = False
     protocols: tuple[str, ...] = (HTTP,)
     sealed: bool = False
     scenario: str = ""
@@ -127,19 +138,21 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         faults = f"{plural(len(self.faults), 'kind')} of faults" if self.faults else "no faults"
         return self.title or f"{plural(self.nodes, 'node')}, {plural(len(self.workloads), 'workload')}, {faults}"
 
-    def command(self, endpoints: Sequence[str] = ()) -> str:
-        """Return the command line that repeats the run, against an existing cluster if `endpoints` are given."""
+    def command(self, endpoints: Sequence[str] = (), mutant: str | None = None, kv: Path | None = None) -> str:
+        """Return the command line that repeats the run, with the options that are no part of a plan."""
         faults = ",".join(self.faults) or "none"
-        held = " --held-disks" if self.held_disks else ""
+        held = "" if self.held_disks else " --real-disks"
+        sizes = " --production-sizes" if self.production_sizes else ""
         protocols = "" if self.protocols == (HTTP,) else f" --protocol {','.join(self.protocols)}"
         sealed = " --sealed" if self.sealed else ""
         workers = f" --workers {self.workers}" if self.workers else ""
         memory = f" --memory-mib {self.memory_mib}" if self.memory_mib else ""
-        at_endpoints = f" {shell_line('--endpoints', ','.join(endpoints))}" if endpoints else ""
+        given = {"--mutant": mutant, "--kv": kv and str(kv.absolute()), "--endpoints": ",".join(endpoints)}
+        nodes = "".join(f" {shell_line(option, value)}" for option, value in given.items() if value)
         return (
             f"kv chaos run --nodes {self.nodes} --workload {','.join(self.workloads)} --nemesis {faults} "
             f"--time {self.seconds:g} --seed {self.seed} --rate {self.rate_hz:g}"
-            f"{held}{protocols}{sealed}{workers}{memory}{at_endpoints}"
+            f"{held}{sizes}{protocols}{sealed}{workers}{memory}{nodes}"
         )
 
 

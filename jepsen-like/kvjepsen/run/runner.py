@@ -1,7 +1,7 @@
 """Executes one run against real processes, on a new cluster or an existing one. Its phases:
 
-    before   load without faults, for 12 % of the time, and at least 2 s unless the run is very short
-    faults   load and faults
+    before   load without faults, for 5 % of the time, and at least 2 s unless the run is very short
+    faults   load and faults, until the time is up and each fault has been injected
     after    load on the healed cluster, as long as `before`
     final    one last write, and the final reads
 
@@ -11,6 +11,7 @@ Then the history is checked. A run writes:
     OUT/report.html     the same as a web page
     OUT/history.jsonl   every operation, fault and observation (docs/reference/history-format.md)
     OUT/clients.log     the warnings of the clients, if there were any
+    OUT/kv              with `--kv`, the script that starts a node under the fault agent of that installation
     OUT/cluster/        the nodes' data and logs, deleted after a pass
 """
 
@@ -32,15 +33,13 @@ import msgspec
 
 from kvcluster import lifecycle
 from kvcluster.supervisor import Cluster
-from kvjepsen import held_disk, report
+from kvjepsen import report
+from kvjepsen.checking import probes
 from kvjepsen.checking.excuses import counting_excuses
 from kvjepsen.checking.stability import OVERLOAD
 from kvjepsen.formats import read_history
-from kvjepsen.mutants.servers import MUTANTS
 from kvjepsen.nemesis import FAULTS, Fault, FaultContext, InjectedFault, Nemesis, split_pair
 from kvjepsen.nemesis.members import Membership, grow_from_one_node
-from kvjepsen.nemesis.power import PowerLoss
-from kvjepsen.programs import fault_agent, mutant_server
 from kvjepsen.records import Recorder
 from kvjepsen.report.results import HISTORY, RESULTS, RunVerdict
 from kvjepsen.run import capabilities, evaluation
@@ -48,22 +47,21 @@ from kvjepsen.run.access import NO_CREDENTIALS, Access, SealedSetup
 from kvjepsen.run.attach import FINAL_WRITE_KEY, attach_notice, probe_endpoints, require_unused_keys
 from kvjepsen.run.capabilities import Capability, Requirement
 from kvjepsen.run.evaluation import Phase
+from kvjepsen.run.nodes import Nodes
 from kvjepsen.run.observer import NotConverged, Observer, wait_converged
 from kvjepsen.run.outcomes import OutcomeCounter
 from kvjepsen.run.plan import BadPlan, Plan
 from kvjepsen.run.setup import setting_up
 from kvjepsen.workloads import ETCD, REDIS, WORKLOADS, Workload, WorkloadContext
+from kvjepsen.workloads.workload import Check
 from kvstore import __version__
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import KvError, LocalError
 from kvstore.util.install_hints import install_command
 from kvstore.util.tasks import Tasks
 
-# Low thresholds, so that snapshots and log compaction happen within seconds.
-NODE_ENV: Final = {"KV_SNAPSHOT_LOG_BYTES": str(1 << 18), "KV_LOG_KEEP_BYTES": str(1 << 16)}
-
 # The quiet phases are `before` and `after`.
-_QUIET_SHARE: Final = 0.12
+_QUIET_SHARE: Final = 0.05
 _QUIET_PHASE_S_MIN: Final = 2.0
 _QUIET_EXTENSION_S_MAX: Final = 10.0
 _BETWEEN_FAULTS_S: Final = (0.05, 0.5)
@@ -99,6 +97,9 @@ class _RunRecord:
     possible_faults: list[str]
     skipped: list[tuple[str, str]]
     """The planned faults that cannot be injected, each with the reason."""
+    command: str
+    own_nodes: Nodes | None
+    """None if the run did not start the cluster."""
     started: datetime = field(default_factory=lambda: datetime.now(UTC))
     started_monotonic_s: float = field(default_factory=time.monotonic)
     phases: list[Phase] = field(default_factory=list)
@@ -148,23 +149,22 @@ def run(
     """
     _check_options(plan, endpoints, mutant, kv)
     plan = plan.validate()
-    program = _node_program(mutant, kv)
-    has_fault_agent = program in (fault_agent.PROGRAM, mutant_server.PROGRAM)
-    if has_fault_agent:
-        plan = _with_held_disks(plan)
+    if OVERLOAD in plan.faults:  # it is about a user's nodes, and held disks would add to their memory
+        plan = msgspec.structs.replace(plan, held_disks=False, production_sizes=True)
+    own_nodes = Nodes(plan, mutant, kv)
 
     async def execute(cluster: Cluster | None, connectivity: _Connectivity) -> RunResult:
-        probed = capabilities.probe(cluster, has_fault_agent=has_fault_agent)
+        probed = capabilities.probe(cluster, has_fault_agent=own_nodes.has_fault_agent)
         faults, skipped = _select_faults(plan, probed, len(connectivity.nodes))
         for name, why in skipped:
             log(f"skipped: {name}, because {why}")
 
-        record = _RunRecord(probed, faults, skipped)
+        record = _RunRecord(probed, faults, skipped, plan.command(endpoints, mutant, kv), cluster and own_nodes)
         with (out / HISTORY).open("wb") as sink, _logging_clients_to(out / "clients.log"):
             await _PhaseRunner(plan, cluster, connectivity, sink, record, on_status, log, faults_min).run(faults)
 
         log("checking")
-        return _check_and_report(plan, out, record, connectivity.nodes, is_own_cluster=cluster is not None)
+        return _check_and_report(plan, out, record, connectivity.nodes)
 
     if endpoints:
         nodes = _attach(plan, endpoints, access, log)
@@ -177,8 +177,9 @@ def run(
     try:
         with setting_up("the cluster"):
             sealed = SealedSetup(home) if plan.sealed else None
-            cluster = _start_cluster(plan, home, program, _node_env(plan, mutant, sealed))
+            cluster = _start_cluster(plan, home, own_nodes.program(out), own_nodes.environment(sealed))
             connectivity = _connectivity_of(cluster, access, sealed)
+            own_nodes.shorten_history(cluster)
         result = asyncio.run(execute(cluster, connectivity))
     except BaseException:
         lifecycle.destroy(home, keep=True)
@@ -227,16 +228,6 @@ def _check_options(plan: Plan, endpoints: tuple[str, ...], mutant: str | None, k
         raise BadPlan("--kv goes with neither --endpoints nor --mutant")
 
 
-def _node_program(mutant: str | None, kv: Path | None) -> str:
-    """The module or the executable that the nodes run."""
-    if kv is not None:
-        return str(kv.absolute())
-    if mutant is not None:
-        _, spec = MUTANTS[mutant]
-        return spec.program
-    return fault_agent.PROGRAM
-
-
 def _attach(plan: Plan, endpoints: tuple[str, ...], access: Access, log: Callable[[str], None]) -> dict[str, str]:
     """Check that an existing cluster can take the run. Returns its nodes' URLs by name; a name is HOST:PORT."""
     nodes = {endpoint.partition("://")[2]: endpoint for endpoint in endpoints}
@@ -245,22 +236,6 @@ def _attach(plan: Plan, endpoints: tuple[str, ...], access: Access, log: Callabl
     for line in attach_notice(plan, nodes, unreachable):
         log(line)
     return nodes
-
-
-def _node_env(plan: Plan, mutant: str | None, sealed: SealedSetup | None) -> dict[str, str]:
-    # An overload run needs no low thresholds: its heavy operations fill logs of the default size.
-    env = {} if OVERLOAD in plan.faults else dict(NODE_ENV)
-    if plan.held_disks:
-        env[held_disk.ENV_VARIABLE] = "1"
-    if mutant is not None:
-        env[mutant_server.ENV_VARIABLE] = mutant
-    if plan.workers:
-        env["KV_WORKERS"] = str(plan.workers)
-    if plan.memory_mib:
-        env["KV_MEMORY_BYTES_MAX"] = str(plan.memory_mib << 20)
-    if sealed is not None:
-        env |= sealed.env
-    return env
 
 
 def _start_cluster(plan: Plan, home: Path, program: str, env: dict[str, str]) -> Cluster:
@@ -293,14 +268,11 @@ def missing_package(plan: Plan) -> str | None:
 
 
 def _begins_with_one_node(plan: Plan) -> bool:
-    """Whether the other nodes join the first. In a sealed run they have no credentials for that."""
-    return Membership.name in plan.faults and not plan.sealed
+    """Whether the other nodes join the first, so that a new member replays a log which names only that node.
 
-
-def _with_held_disks(plan: Plan) -> Plan:
-    """Return the plan with `held_disks` set if it includes power loss and no disk image can be mounted."""
-    needs_held_disks = PowerLoss.name in plan.faults and bool(capabilities.why_no_mounts())
-    return msgspec.structs.replace(plan, held_disks=plan.held_disks or needs_held_disks)
+    With small sizes that log is gone at once. In a sealed run, nodes have no credentials to join.
+    """
+    return Membership.name in plan.faults and plan.production_sizes and not plan.sealed
 
 
 def _redis_addresses(cluster: Cluster | None) -> dict[str, str]:
@@ -315,14 +287,15 @@ def _etcd_addresses(cluster: Cluster | None) -> dict[str, str]:
     return {node.name: node.etcd for node in nodes if node.etcd is not None}
 
 
-def _check_and_report(
-    plan: Plan, out: Path, record: _RunRecord, nodes: dict[str, str], *, is_own_cluster: bool
-) -> RunResult:
+def _check_and_report(plan: Plan, out: Path, record: _RunRecord, nodes: dict[str, str]) -> RunResult:
     """Check the history of a finished run, and write its results and its report."""
     history = read_history(out / HISTORY)
     excuses: dict[str, int] = {}
     with counting_excuses(excuses):
         checks = evaluation.run_checks(history, [WORKLOADS[name] for name in plan.workloads])
+    probed = {name for fault in record.faults for name in FAULTS[fault.fault].probes}
+    for name in sorted(probed):
+        checks.append((None, Check(name, probes.GUARANTEES[name], probes.check(name, history.observations), {})))
 
     vacuity_reasons = evaluation.vacuity_reasons(
         history, record.phases, record.faults, faults_wanted=bool(plan.faults), last_write=record.last_write
@@ -334,12 +307,13 @@ def _check_and_report(
     # A name may stand for a pair of faults. It was reached only if both were injected.
     reached = tuple(name for name in record.possible_faults if injected.issuperset(split_pair(name)))
     planned = {part for name in plan.faults for part in split_pair(name)}
+    own_nodes = record.own_nodes
     document = {
         "version": 1,
         "verdict": verdict,
         "scenario": plan.scenario or None,
         "title": msgspec.structs.replace(plan, faults=reached).name,
-        "command": plan.command(() if is_own_cluster else tuple(nodes.values())),
+        "command": record.command,
         "seed": plan.seed,
         "kvstore": __version__,
         "python": platform.python_version(),
@@ -363,6 +337,9 @@ def _check_and_report(
         "skipped": [{"fault": name, "why": why} for name, why in record.skipped],
         "not_reached": [name for name in record.possible_faults if name not in reached],
         "not_planned": [name for name in FAULTS if name not in planned],
+        "held_disks": own_nodes is not None and own_nodes.held_disks,
+        "changed_settings": msgspec.to_builtins(own_nodes.changed_settings()) if own_nodes else [],
+        "not_applied": own_nodes.not_applied() if own_nodes else [],
         "checks": [evaluation.check_json(workload, check) for workload, check in checks],
         "excuses": dict(sorted(excuses.items())),
         "vacuous": vacuity_reasons,
@@ -495,7 +472,9 @@ class _PhaseRunner:
         context = FaultContext(cluster, random.Random(self._plan.seed), self._log)
         context.observe = self._recorder.observe
         context.access = self._connectivity.access
-        context.held_disks = self._plan.held_disks
+        if own_nodes := self._record.own_nodes:
+            context.held_disks = own_nodes.held_disks
+            context.has_fault_agent = own_nodes.has_fault_agent
         context.founder = context.names[0] if _begins_with_one_node(self._plan) else None
         context.memory_mib = self._plan.memory_mib
         context.vault = self._connectivity.vault
@@ -528,8 +507,10 @@ class _PhaseRunner:
         tasks = [*load, nemesis_task]
         await self._run_phase("faults", seconds, tasks)
 
-        # The phase goes on until enough faults were injected, and the last one is healed.
-        while self._nemesis.counts.total() < self._faults_min and not any(task.done() for task in tasks):
+        # The phase goes on until each fault and enough faults were injected, and the last one is healed.
+        while not any(task.done() for task in tasks):
+            if self._nemesis.has_injected(faults) and self._nemesis.counts.total() >= self._faults_min:
+                break
             await asyncio.sleep(_STATUS_INTERVAL_S)
         stop_nemesis.set()
         await nemesis_task

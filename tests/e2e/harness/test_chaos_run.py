@@ -25,7 +25,7 @@ def test_run_with_every_workload_passes_with_a_complete_report(tmp_path: Path) -
     Half of the register and counter clients use Redis. The scenarios test each workload under more faults.
     """
     faults = ("power", "cut-clients", "kill-leader+delay", "isolate-leader")
-    plan = Plan(nodes=3, faults=faults, seconds=12, seed=5, held_disks=True, protocols=("http", "redis"))
+    plan = Plan(nodes=3, faults=faults, seconds=12, seed=5, protocols=("http", "redis"))
     statuses: list[tuple[str, float, float]] = []
 
     result = run(
@@ -33,7 +33,6 @@ def test_run_with_every_workload_passes_with_a_complete_report(tmp_path: Path) -
         tmp_path / "out",
         log=print,
         on_status=lambda status: statuses.append((status.phase, status.elapsed_s, status.load_s)),
-        faults_min=4,
     )
 
     document = json.loads((result.directory / RESULTS).read_text())
@@ -69,6 +68,7 @@ def test_run_with_every_workload_passes_with_a_complete_report(tmp_path: Path) -
         "replicas": (),
         "sessions": (),
         "agreement": (),
+        "survival": ("held",),
         "events": ("published", "given"),
     }
     assert counts.keys() == nonzero_counts.keys()
@@ -128,7 +128,7 @@ def test_a_power_loss_of_all_nodes_loses_nothing(tmp_path: Path) -> None:
     if reason:
         pytest.skip(f"no image can be mounted here: {reason}")
 
-    plan = Plan(nodes=3, workloads=("register", "levels"), faults=("power",), seconds=12, seed=2)
+    plan = Plan(nodes=3, workloads=("register", "levels"), faults=("power",), seconds=12, seed=2, held_disks=False)
     result = run(plan, tmp_path / "out", log=print)
 
     assert (result.verdict, result.document["vacuous"], result.document["problem"]) == ("passed", [], None)
@@ -144,7 +144,18 @@ def test_membership_disk_and_combined_faults_violate_no_guarantee(scenario: str,
     assert (result.verdict, result.document["vacuous"], result.document["problem"]) == ("passed", [], None)
     assert result.document["skipped"] == []
     wanted = {part for name in plan.faults for part in split_pair(name)}
-    assert wanted & {injury["fault"] for injury in result.document["faults"]}
+    assert wanted == {injury["fault"] for injury in result.document["faults"]}
+
+
+@pytest.mark.long
+@needs_many_open_files
+def test_default_run_injects_every_fault_however_short_its_time(tmp_path):
+    result = run(Plan(seconds=6), tmp_path / "out", log=print)
+
+    document = result.document
+    assert (result.verdict, document["vacuous"], document["problem"]) == ("passed", [], None)
+    assert {fault["fault"] for fault in document["faults"]} == set(Plan().faults)
+    assert {check["check"] for check in document["checks"] if check["verdict"] == "valid"} >= {"guards", "survival"}
 
 
 @pytest.mark.long

@@ -12,7 +12,7 @@ from kvjepsen.run.runner import run
 SEEDS = (101, 102, 103)
 
 
-def run_with_mutant(mutant: str, seed: int, seconds: float, out: Path, *, held_disks: bool = False) -> str:
+def run_with_mutant(mutant: str, seed: int, seconds: float, out: Path, *, held_disks: bool = True) -> str:
     """Return the verdict of one run against nodes with this mutant."""
     _, spec = MUTANTS[mutant]
     plan = Plan(
@@ -44,10 +44,21 @@ def test_every_mutant_is_detected_within_three_runs(mutant: str, tmp_path: Path)
 
 @pytest.mark.long
 @pytest.mark.parametrize("mutant", ["no-fsync", "seldom-fsync"])
-def test_an_fsync_that_is_skipped_is_found_without_root(mutant: str, tmp_path: Path) -> None:
+def test_an_fsync_that_is_skipped_is_found_on_real_disks(mutant: str, tmp_path: Path) -> None:
     assert "failed" in (
-        run_with_mutant(mutant, seed, seconds=15, out=tmp_path / f"{seed}", held_disks=True) for seed in SEEDS
+        run_with_mutant(mutant, seed, seconds=15, out=tmp_path / f"{seed}", held_disks=False) for seed in SEEDS
     )
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("mutant", "check"), [("unforced-removal", "guards"), ("lost-hints", "survival")])
+def test_faults_find_a_bug_with_their_own_requests(mutant, check, tmp_path):
+    _, spec = MUTANTS[mutant]
+    plan = Plan(workloads=spec.workloads, faults=spec.faults, seconds=3)
+
+    checks = run(plan, tmp_path / "out", mutant=mutant, log=print).document["checks"]
+
+    assert [found["check"] for found in checks if found["verdict"] == "invalid"] == [check]
 
 
 @pytest.mark.long

@@ -9,8 +9,8 @@ import pytest
 from kvcluster.faults import heal, partition
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
+from kvjepsen.run.nodes import NODE_ENV
 from kvjepsen.run.observer import wait_converged, wait_for_leader
-from kvjepsen.run.runner import NODE_ENV
 from kvstore.client import AsyncClient
 from tests.support.store.hint_ledger import HintLedger
 

@@ -94,3 +94,18 @@ def test_passed_is_followed_by_what_was_not_tested(monkeypatch, tmp_path):
         "not tested, faults not injected: kill",
         "not tested, faults not planned: power, reset",
     ]
+
+
+def test_run_says_how_its_nodes_differ_and_what_they_could_not_do(monkeypatch, tmp_path):
+    document = json.loads((write_run(tmp_path, "stale") / "results.json").read_text())
+    document |= {"verdict": "passed", "not_planned": [], "not_reached": [], "not_applied": ["held disks"]}
+    document["changed_settings"] = [{"name": "log_keep_bytes", "value": 65_536, "default": 8 << 20}]
+    result = SimpleNamespace(document=document, verdict="passed", directory=tmp_path)
+    monkeypatch.setattr("kvjepsen.run.runner.run", Mock(return_value=result))
+
+    _, shown = kv("chaos", "run", "--out", str(tmp_path / "new"))
+
+    assert shown.splitlines()[-2:] == [
+        "not tested, without the fault agent: held disks",
+        "unlike a user's nodes: log_keep_bytes=65536",
+    ]

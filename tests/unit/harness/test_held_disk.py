@@ -4,6 +4,7 @@ import os
 import random
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -32,9 +33,8 @@ def restart_process() -> None:
 
 @pytest.fixture
 def held_disk_installed(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Buffer unsynced writes for one test. Real syncs are skipped, as the page cache counts as durable here."""
-    monkeypatch.setattr(os, "fdatasync", lambda fd: None)
-    monkeypatch.setattr(os, "fsync", lambda fd: None)
+    """Buffer unsynced writes for one test."""
+    monkeypatch.setattr(held_disk, "_SYNC_S", 0)
     held_disk.install()
     yield
     restart_process()
@@ -129,3 +129,40 @@ def test_killed_journal_keeps_only_synced_entries(tmp_path: Path, monkeypatch: p
     assert OsDisk().list(str(tmp_path)) == ["journal", "whole"]
     reopened = Journal.open(OsDisk(), str(tmp_path / "journal"))
     assert [command for command, _, _ in reopened.entries[1:]] == [b"synced"]
+
+
+@pytest.mark.usefixtures("held_disk_installed")
+def test_sync_keeps_nothing_before_its_end_and_no_later_write(tmp_path, monkeypatch):
+    write_file_atomically(OsDisk(), str(tmp_path), "file", [b"a"])
+    file = OsDisk().open(str(tmp_path / "file"))
+    file.pwrite(b"b", 1)
+
+    def during_the_sync(_seconds):
+        assert surviving_files(tmp_path) == {"file": b"a"}
+        file.pwrite(b"c", 2)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(held_disk, "time", SimpleNamespace(sleep=during_the_sync))
+        file.sync()
+    assert surviving_files(tmp_path) == {"file": b"ab"}
+
+    file.sync()
+    file.close()
+    assert surviving_files(tmp_path) == {"file": b"abc"}
+
+
+@pytest.mark.usefixtures("held_disk_installed")
+def test_new_file_is_empty_after_a_removed_one_was_read(tmp_path):
+    """Most file systems give the new file the inode of the removed one."""
+    disk = OsDisk()
+    write_file_atomically(disk, str(tmp_path), "old", [b"snapshot"])
+    old = disk.open(str(tmp_path / "old"))
+    disk.remove(str(tmp_path / "old"))
+    disk.sync_dir(str(tmp_path))
+    assert old.pread(8, 0) == b"snapshot"
+    old.close()
+
+    new = disk.open(str(tmp_path / "new"), create=True)
+
+    assert new.size() == 0
+    new.close()

@@ -13,9 +13,9 @@ from kvjepsen import limits, report
 from kvjepsen.formats import read_history
 from kvjepsen.records import FINAL, Observation, Recorder
 from kvjepsen.report.markup import Html, printable, statistic, tag
-from kvjepsen.report.page import _count_one_outcomes, _level_table, draw_verdict
+from kvjepsen.report.page import _count_one_outcomes, _level_table, _settings_section, draw_verdict
 from kvjepsen.report.plots import Point, _downsample
-from kvjepsen.report.results import BadResults, FindingRecord, read_run
+from kvjepsen.report.results import BadResults, ChangedSetting, FindingRecord, read_run
 from kvjepsen.report.timeline import CompressedTimeAxis, _state_segments, select_window
 from tests.support.commands import kv
 from tests.support.harness.chaos_runs import FAULTS, START_NS, write_run
@@ -89,7 +89,7 @@ def test_the_verdict_comes_first(tmp_path: Path, kind: str, expected_text: str) 
 
     titles = re.findall(r"<h2>([^<]+)", text)
     violations = ["Violations"] if kind == "stale" else []
-    assert titles[:-2] == [
+    assert titles[:-3] == [
         *violations,
         "Timeline of the nodes and the faults",
         "Checks",
@@ -442,3 +442,12 @@ def test_run_that_passed_names_the_faults_that_were_not_planned(tmp_path):
     run.results.not_planned = ["power", "reset"]
 
     assert "Faults not planned: </strong>power, reset" in draw_verdict(run)
+
+
+def test_report_says_how_the_nodes_differ_and_what_they_could_not_do(tmp_path):
+    run = read_run(write_run(tmp_path, "stale"))
+    run.results.changed_settings = [ChangedSetting("log_keep_bytes", 65_536, 8 << 20)]
+    run.results.not_applied = ["held disks"]
+
+    assert "log_keep_bytes 65,536 8,388,608" in " ".join(Page(_settings_section(run.results)).pieces)
+    assert "Not tested: </strong>held disks" in draw_verdict(run)

@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 import click
+import msgspec
 import pytest
 
 from kvcli import main
@@ -143,6 +144,26 @@ def test_printed_command_of_a_plan_reproduces_the_plan() -> None:
 
     assert (given["nodes"], given["workloads"], given["faults"]) == (3, "set", "none")
     assert (given["seconds"], given["seed"], given["rate_hz"]) == (7.5, 4, 50.0)
+
+
+@pytest.mark.parametrize("name", scenario_names())
+def test_printed_command_of_a_scenario_gives_the_same_plan(name):
+    plan = read_scenario(name, {})
+    with click.Context(run_chaos, info_name="run") as parent:
+        given = run_chaos.make_context("run", shlex.split(plan.command())[3:], parent=parent).params
+
+    options = {field: given[field] for field in Plan.__struct_fields__ if field in given and field != "scenario"}
+    assert msgspec.structs.replace(_plan(None, options), title=plan.title, scenario=name) == plan
+
+
+def test_plan_command_includes_the_program_of_the_nodes():
+    assert shlex.split(Plan().command(mutant="no-fsync"))[-2:] == ["--mutant", "no-fsync"]
+    assert shlex.split(Plan().command(kv=Path("/old release/kv")))[-2:] == ["--kv", "/old release/kv"]
+
+
+def test_help_counts_the_default_faults():
+    (option,) = (option for option in run_chaos.params if option.name == "faults")
+    assert f"[default: {len(Plan().faults)} kinds]" in option.help
 
 
 def test_plan_command_includes_protocols() -> None:
