@@ -8,7 +8,6 @@ import json
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,11 +16,10 @@ import pytest
 
 from kvstore.errors import UnknownFeatureLevel
 from kvstore.model import commands, operations
-from kvstore.model.steps import PENDING_GUARD, Guard
 from tests.support.commands import ROOT
 from tests.support.releases import RELEASE_0_11, unpack_source
 
-ACCIDENTS = 98  # inputs that only the old validator accepts, such as True or 1.0 for the tag 1
+ACCIDENTS = 97  # inputs that only the old validator accepts, such as True or 1.0 for the tag 1
 OLD_VALIDATOR = """
 import sys, msgpack
 from kvstore.model import commands, features, operations
@@ -86,15 +84,7 @@ def was_accepted_by_accident(data: bytes) -> bool:
     envelope = msgpack.unpackb(data)
     if envelope[6:] == [b"a"]:  # its one byte was taken for the reading of a clock
         return True
-    if any(guard.revision == PENDING_GUARD for guard in guards_of(data)):  # means something else from level 9 on
-        return True
     return is_accepted(msgpack.packb(with_integers(envelope[:6]) + envelope[6:]))
-
-
-def guards_of(data: bytes) -> list[Guard]:
-    with suppress(commands.UnknownCommand):
-        return [guard for op in commands.decode(data).ops if type(op) is commands.AtomicBatch for guard in op.guards]
-    return []
 
 
 @pytest.mark.long
