@@ -89,7 +89,6 @@ class LeaderWrites:
     def expire(self, pending: Pending) -> KvError:
         """Give up on an enqueued write whose deadline has passed, and return its error."""
         withdrawn = self._proposals.withdraw(pending)
-        pending.detached = True
         required = majority(len(self._engine.configuration.voters))
         if withdrawn:
             return write_failures.error(write_failures.NOT_TAKEN, required=required)

@@ -177,14 +177,14 @@ async def test_write_waits_for_pending_writes_at_one_to_its_key(node, error, for
 async def test_failed_write_of_a_leader_cannot_expire_as_well(node, error, forwarded):
     node.context.engine.leads = True
     request = node.submit(PUT)
-    bucket = request.deadline_bucket
-    assert not request.detached
+    bucket = request._bucket
+    assert not request.done()
 
     node.context.engine.leads = False
     node.writes.on_failed(request, error)
     await node.finish()
 
-    assert (bucket, request.detached, len(request.results)) == ({}, True, 1)
+    assert (bucket, request.done(), len(request.results)) == ({}, True, 1)
     assert len(node.groups) == len(request.ops) == forwarded  # a refused request keeps no values
 
 

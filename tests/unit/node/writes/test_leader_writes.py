@@ -102,7 +102,7 @@ async def test_expired_write_is_refused_only_while_it_is_queued(leader, is_queue
     await leader.fail(Expired())
 
     (error,) = attempt.result()
-    assert (error.outcome, error.required, leader.proposal.detached) == (outcome, 2, True)
+    assert (error.outcome, error.required, leader.proposal.done()) == (outcome, 2, True)
 
 
 async def test_rest_of_a_partly_refused_call_is_proposed_with_its_ticket(leader):
