@@ -24,7 +24,7 @@ from kvjepsen.records import NEVER, History, Operation
 # The functions of the history format that other checkers judge. `append` is among them for its lists.
 _OTHER_FUNCTIONS: Final = frozenset({
     "acknowledge", "add", "append", "attach", "change", "compacted", "create", "enqueue", "grant", "increment", "keep",
-    "publish", "receive", "revoke", "take", "transfer", "use", "watched",
+    "publish", "receive", "request", "revoke", "take", "transfer", "use", "watch", "watched",
 })  # fmt: skip
 
 

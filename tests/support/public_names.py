@@ -46,8 +46,7 @@ Table = dict[str, frozenset[str]]
 # `from kvjepsen.checking import bank`, then `bank.check(history)`.
 CHECKERS = re.findall(
     r"\w+",
-    "agreement appends bank counter durability leases levels "
-    "replicas revisions sessions set_full staleness watches written",
+    "agreement appends bank counter durability leases levels replicas revisions sessions set_full staleness written",
 )
 # The public modules with their public names; None means all names without a leading underscore.
 MODULES: dict[str, tuple[str, ...] | None] = {

@@ -45,7 +45,7 @@ class Overload(Fault):
     needs = Fault.needs | {Requirement.LINUX}
     title = "clients send heavy but legal requests, which must cause no election"
     nodes_min = 1
-    conflicts = ("bank", "watch")  # it compacts the history that they read
+    conflicts = ("bank", "model")  # it compacts the history that they read
 
     @asynccontextmanager
     async def prepare(self, context: FaultContext) -> AsyncIterator[None]:

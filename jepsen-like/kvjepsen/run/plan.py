@@ -92,6 +92,10 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def validate(self) -> "Plan":
         """Validate the plan and return it. Raises BadPlan."""
+        if "watch" in self.workloads:  # `model` checks watches, and the commands of older reports have this name
+            workloads = tuple("model" if name == "watch" else name for name in self.workloads)
+            return msgspec.structs.replace(self, workloads=workloads).validate()
+
         kinds = [part for name in self.faults for part in split_pair(name)]
         choices: tuple[tuple[str, Sequence[str], Collection[str]], ...] = (
             ("workload", self.workloads, WORKLOADS),

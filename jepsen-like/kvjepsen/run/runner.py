@@ -435,8 +435,9 @@ class _PhaseRunner:
             if faults and self._cluster is not None:
                 await self._prepare_nemesis(self._cluster, faults, stack)
 
-            rate_hz = self._plan.rate_hz / len(self._plan.workloads)
-            self._workloads = [WORKLOADS[name](self._workload_context, rate_hz) for name in self._plan.workloads]
+            kinds = [WORKLOADS[name] for name in self._plan.workloads]
+            rate_hz = self._plan.rate_hz / sum(kind.weight for kind in kinds)
+            self._workloads = [kind(self._workload_context, rate_hz * kind.weight) for kind in kinds]
             monitors = [
                 self._tasks.start(self._observer.run(self._finished), awaited=True),
                 self._tasks.start(self._report_status(), awaited=True),

@@ -27,6 +27,7 @@ from kvstore.etcd.proto.rpc_pb2 import (
     WatchCreateRequest,
     WatchRequest,
 )
+from kvstore.etcd.records import LEASES_FROM
 from kvstore.model.primitives import Level, prefix_end
 from kvstore.model.results import Change, Record
 
@@ -93,7 +94,7 @@ async def read_record(worker: Worker, key: str, timeout_s: float = READ_S_MAX, *
     if not response.kvs:
         return None
     (kv,) = response.kvs
-    return Record(kv.value, kv.create_revision - 1, kv.mod_revision - 1, kv.version, 0, None)  # type: ignore[arg-type]
+    return _to_record(kv)
 
 
 class EtcdLock:
@@ -126,13 +127,15 @@ class EtcdLock:
         return TxnResult(response.succeeded, response.header.revision - 1, [])
 
 
-async def watch_changes(client: "EtcdClient", prefix: bytes, start: int) -> AsyncIterator[list[Change]]:
+async def watch_changes(
+    client: "EtcdClient", prefix: bytes, start: int, *, previous: bool
+) -> AsyncIterator[list[Change]]:
     """Yield lists of the changes under `prefix`, from revision `start` on. A revision is never split across lists.
 
     Raises Compacted, KvError or LocalError.
     """
     end = prefix_end(prefix) or b"\0"
-    create = WatchCreateRequest(key=prefix, range_end=end, start_revision=start + 1)
+    create = WatchCreateRequest(key=prefix, range_end=end, start_revision=start + 1, prev_kv=previous)
     async for response in client.watch(WatchRequest(create_request=create)):
         if response.compact_revision:
             raise Compacted.at(response.compact_revision, "it is forgotten")
@@ -140,10 +143,15 @@ async def watch_changes(client: "EtcdClient", prefix: bytes, start: int) -> Asyn
 
 
 def _to_change(event: Any) -> Change:
-    revision = event.kv.mod_revision - 1
     is_delete = bool(event.type)
-    record = None if is_delete else Record(event.kv.value, 0, revision, event.kv.version, 0, None)  # type: ignore[arg-type]
-    return Change(revision, event.kv.key, record, None)
+    record = None if is_delete else _to_record(event.kv)
+    previous = _to_record(event.prev_kv) if event.HasField("prev_kv") else None
+    return Change(event.kv.mod_revision - 1, event.kv.key, record, previous)
+
+
+def _to_record(kv: Any) -> Record:
+    lease = kv.lease - LEASES_FROM if kv.lease else 0
+    return Record(kv.value, kv.create_revision - 1, kv.mod_revision - 1, kv.version, lease, None)  # type: ignore[arg-type]
 
 
 async def _call(worker: Worker, name: str, request: Any) -> Any:

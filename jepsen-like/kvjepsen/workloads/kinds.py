@@ -12,11 +12,11 @@ from kvjepsen.workloads.lease import LeasedKeys
 from kvjepsen.workloads.levels import Levels
 from kvjepsen.workloads.lock import Locks
 from kvjepsen.workloads.mixed import Mixed
+from kvjepsen.workloads.model.workload import Model
 from kvjepsen.workloads.order import Order
 from kvjepsen.workloads.register import Register
 from kvjepsen.workloads.roles import Roles
 from kvjepsen.workloads.set_ import Sets
-from kvjepsen.workloads.watch import Watchers
 from kvjepsen.workloads.workload import Workload
 
 _WORKLOAD_CLASSES: Final[tuple[type[Workload], ...]] = (
@@ -28,7 +28,7 @@ _WORKLOAD_CLASSES: Final[tuple[type[Workload], ...]] = (
     Order,
     Mixed,
     Bank,
-    Watchers,
+    Model,
     Locks,
     LeasedKeys,
     Streams,

@@ -295,6 +295,7 @@ class Workload(ABC):
     name: ClassVar[str]
     title: ClassVar[str]
     workers: ClassVar[int] = 8
+    weight: ClassVar[int] = 1  # its share of a run's rate, relative to the other workloads
     single_key_operations: ClassVar[bool] = False  # its operations are reads and writes of single keys
     writes_at_one: ClassVar[bool] = False
     needs_auth: ClassVar[bool] = False

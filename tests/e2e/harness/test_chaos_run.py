@@ -60,7 +60,7 @@ def test_run_with_every_workload_passes_with_a_complete_report(tmp_path: Path) -
         "staleness": (),
         "order": ("after_one",),
         "bank": ("acknowledged", "reads_in_pages", "reads_of_the_past"),
-        "watch": ("changes", "events"),
+        "model": ("responses", "changes", "events"),
         "lock": ("acknowledged",),
         "lease": ("keepalives", "judged"),
         "durability": (),

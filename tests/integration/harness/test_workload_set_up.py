@@ -10,10 +10,12 @@ from kvjepsen.records import History, Recorder
 from kvjepsen.run.access import NO_CREDENTIALS
 from kvjepsen.run.attach import require_unused_keys
 from kvjepsen.run.plan import BadPlan, Plan
-from kvjepsen.workloads import WORKLOADS, watch
+from kvjepsen.workloads import WORKLOADS
 from kvjepsen.workloads.workload import WorkloadContext
 from kvstore.client import AsyncClient
-from kvstore.errors import CannotConnect, DeadlineExceeded, InternalError, StorageFull
+from kvstore.client._http.pool import HttpTransport
+from kvstore.client.transport import NotSent
+from kvstore.errors import DeadlineExceeded, StorageFull
 from tests.support.harness.recorded import parse_history
 
 OPERATIONS = 40
@@ -63,41 +65,41 @@ async def test_bank_repeats_a_creation_that_did_not_succeed(endpoint, monkeypatc
     assert verdict is Verdict.VALID
 
 
-async def test_watch_is_undecided_if_its_last_change_is_refused(endpoint, monkeypatch):
-    put = AsyncClient.put
+async def test_model_tries_again_if_its_first_requests_and_watches_cannot_connect(kv_store, monkeypatch):
+    def refuse_at_first(name):
+        original = getattr(HttpTransport, name)
+        refusals = iter(range(5))
 
-    async def refuse_last(client, key, *arguments, **options):
-        if key.endswith(b"/last"):
-            raise StorageFull("no room")
-        return await put(client, key, *arguments, **options)
+        async def attempt(*arguments, **options):
+            if next(refusals, None) is not None:
+                raise NotSent("the node is starting")
+            return await original(*arguments, **options)
 
-    monkeypatch.setattr(AsyncClient, "put", refuse_last)
-    monkeypatch.setattr(watch, "_CATCH_UP_S_MAX", 3.0)
-    verdict, _ = await run_workload("watch", endpoint)
-    assert verdict is Verdict.UNKNOWN
+        monkeypatch.setattr(HttpTransport, name, attempt)
 
-
-@pytest.mark.parametrize(
-    ("error", "expected"),
-    [(CannotConnect, Verdict.VALID), (DeadlineExceeded, Verdict.VALID), (InternalError, Verdict.INVALID)],
-)
-async def test_watcher_tries_again_only_if_it_could_not_connect(endpoint, monkeypatch, error, expected):
-    watch_once = watch._Watcher._watch_once
-
-    async def fail_once(*_):
-        monkeypatch.setattr(watch._Watcher, "_watch_once", watch_once)
-        raise error("the first attempt")
-
-    monkeypatch.setattr(watch._Watcher, "_watch_once", fail_once)
-    verdict, _ = await run_workload("watch", endpoint)
-    assert verdict is expected
+    refuse_at_first("send")
+    refuse_at_first("open")
+    verdict, history = await run_workload("model", kv_store.endpoint)
+    assert verdict is Verdict.VALID
+    assert {"NotSent", "not_begun"} <= {op.error for op in history.operations}
 
 
-async def test_watch_ignores_the_changes_of_an_earlier_run(endpoint):
-    async with AsyncClient([endpoint]) as client:
-        await client.put("watch/key/0", b"1")
-        await client.delete("watch/key/0")
-    verdict, _ = await run_workload("watch", endpoint)
+async def test_model_fails_if_a_node_serves_reads_but_no_watch(kv_store, monkeypatch):
+    async def refuse(*_, **__):
+        raise NotSent("no watch begins")
+
+    monkeypatch.setattr(HttpTransport, "open", refuse)
+    monkeypatch.setattr("kvjepsen.workloads.model.workload._CATCH_UP_S_MAX", 0.01)
+    verdict, _ = await run_workload("model", kv_store.endpoint)
+    assert verdict is Verdict.INVALID
+
+
+async def test_model_ignores_the_changes_and_names_of_an_earlier_run(kv_store):
+    await run_workload("model", kv_store.endpoint)
+    async with AsyncClient([kv_store.endpoint]) as client:
+        await client.delete_range(prefix="model/")
+
+    verdict, _ = await run_workload("model", kv_store.endpoint)
     assert verdict is Verdict.VALID
 
 

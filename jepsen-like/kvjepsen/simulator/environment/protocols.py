@@ -69,7 +69,7 @@ class ProtocolHosts(RedisHosts):
         reply = None
         with closing(socket), suppress(OSError, EOFError):  # a TimeoutError is an OSError
             async with asyncio.timeout(timeout_s):
-                head = await _read_head(response)
+                head = await read_head(response)
                 if "Transfer-Encoding" not in head.headers:
                     return head._replace(body=await response.readexactly(int(head.headers.get("Content-Length", 0))))
 
@@ -80,7 +80,7 @@ class ProtocolHosts(RedisHosts):
         return reply
 
 
-async def _read_head(response: asyncio.StreamReader) -> Reply:
+async def read_head(response: asyncio.StreamReader) -> Reply:
     """Read the status and the headers, and return them as a reply without a body."""
     head = await response.readuntil(b"\r\n\r\n")
     status_line, *header_lines = head.decode().removesuffix("\r\n\r\n").split("\r\n")

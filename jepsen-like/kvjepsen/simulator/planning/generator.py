@@ -41,6 +41,7 @@ from kvstore.model.settings import TOMBSTONES_MAX
 SPARES: Final = ("n8", "n9")
 _OPERATIONS: Final = 45
 _SMALL_DISKS_CHANCE: Final = 0.04
+_MODEL_CHANCE: Final = 0.45
 
 
 def make_schedule(seed: int, *, members: bool = False, operations: int = _OPERATIONS) -> Schedule:
@@ -59,6 +60,7 @@ def make_schedule(seed: int, *, members: bool = False, operations: int = _OPERAT
 
     plan = _with_workloads(plan, operations)
     plan = _with_random_requests(plan)
+    plan = _with_model(plan)
     plan = _with_knobs(plan)
     return _with_storage(plan)
 
@@ -160,12 +162,20 @@ def _with_random_requests(plan: Schedule) -> Schedule:
     return plan._replace(redis=(rng.choice(RANDOM_REQUESTS),), clients=(), expiry=False, cache=False, order=False)
 
 
+def _with_model(plan: Schedule) -> Schedule:
+    """The model must know every write to its keys, and cannot follow a log that loses entries."""
+    fits = not plan.has_random_requests and not plan.has_fault(*DISK_COPIES)
+    return plan._replace(model=fits and plan.random("model").random() < _MODEL_CHANCE)
+
+
 def _with_knobs(plan: Schedule) -> Schedule:
     knobs = draw_knobs(plan.seed, refusals=_tolerates_refusals(plan), random_requests=plan.has_random_requests)
     forgetful_knobs = knobs.keys() & {TOMBSTONES_MAX, "_DELETED_NAMES_MAX"}  # these make the store forget deletes
     if forgetful_knobs and "linearizable" in plan.redis:
         knobs = {name: value for name, value in knobs.items() if name not in forgetful_knobs}
         plan = plan.excluding(Excuse.FORGOTTEN_DELETE)
+    if plan.model:
+        knobs.pop("ENTRY_BYTES_MAX", None)  # a request that the API takes would no longer fit into an entry
     if TOMBSTONES_MAX in knobs:
         plan = with_churn(plan)
     return plan._replace(knobs=knobs)

@@ -172,6 +172,7 @@ class Schedule(NamedTuple):
     - `exclusions`: for each check or workload that this plan has to leave out, the excuse.
     - `calm_from_s`: when all faults have ended, and the clients hurry through their remaining operations.
     - `small_disks`: disks that stay small until the end. Such a plan has no other faults or clients.
+    - `model`: also send random requests that a model judges exactly (`kvjepsen.simulator.workloads.model`).
     """
 
     seed: int
@@ -194,6 +195,7 @@ class Schedule(NamedTuple):
     hardware: Hardware | None = None
     probers: bool = False
     small_disks: SmallDisks | None = None
+    model: bool = False
 
     @property
     def founders(self) -> tuple[str, ...]:
@@ -248,6 +250,7 @@ class Schedule(NamedTuple):
             f"Redis clients ({', '.join(self.redis)})": bool(self.redis),
             "a cache": self.cache,
             "clients that mix levels": self.order,
+            "a model": self.model,
         }
         operations = sum(len(client) for client in self.clients)
         summary = [

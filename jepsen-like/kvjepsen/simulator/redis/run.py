@@ -53,14 +53,18 @@ _POLL_S: Final = 0.05
 
 
 class RedisRun(SimWorkload):
-    """The Redis side of one run. If `names` is empty, the nodes get no Redis server and nothing happens."""
+    """The Redis side of one run. `hosts` are given if another workload needs servers too.
 
-    def __init__(self, cluster: SimCluster, names: Sequence[str]) -> None:
+    Without `names` and `hosts`, the nodes get no server and nothing happens.
+    """
+
+    def __init__(self, cluster: SimCluster, names: Sequence[str], hosts: RedisHosts | None = None) -> None:
         self._cluster = cluster
-        self.hosts = RedisHosts(cluster) if set(names).isdisjoint(RANDOM_REQUESTS) else ProtocolHosts(cluster)
+        hosts_class = RedisHosts if set(names).isdisjoint(RANDOM_REQUESTS) else ProtocolHosts
+        self.hosts = hosts or hosts_class(cluster)
         self.workloads = [WORKLOADS[name](self.hosts, random.Random(f"{cluster.seed} redis {name}")) for name in names]
         self._tasks = Tasks("Redis clients", cluster.loop)
-        if names:
+        if names or hosts:
             cluster.redis = self.hosts
 
     @contextmanager

@@ -6,6 +6,7 @@ Clients may not import invariants, so the classes here pair each with the invari
 from collections.abc import Iterator
 
 from kvjepsen.checking.excuses import Excuse
+from kvjepsen.simulator.environment.protocols import ProtocolHosts
 from kvjepsen.simulator.faults.nemesis import SimNemesis
 from kvjepsen.simulator.faults.wall_clocks import SetClock
 from kvjepsen.simulator.invariants.nodes import check_clock_jumps
@@ -22,6 +23,7 @@ from kvjepsen.simulator.workloads.clients import Clients
 from kvjepsen.simulator.workloads.eviction import EvictionWorkload
 from kvjepsen.simulator.workloads.expiry import ExpiryWorkload
 from kvjepsen.simulator.workloads.liveness import LivenessChecks
+from kvjepsen.simulator.workloads.model import ModelWorkload
 from kvjepsen.simulator.workloads.order import OrderClient
 from kvjepsen.simulator.workloads.small_disks import SmallDisksWorkload
 from kvstore.testing import SimCluster
@@ -47,7 +49,10 @@ def create_workloads(
         yield _AgingEvent(cluster, plan, faults)
     if plan.expiry:
         yield ExpiryWorkload(cluster, plan)
-    yield _CheckedRedisRun(cluster, plan.redis)
+    hosts = ProtocolHosts(cluster) if plan.model else None
+    if hosts is not None:
+        yield ModelWorkload(hosts, plan)  # before the Redis run, which checks that all clients have left
+    yield _CheckedRedisRun(cluster, plan.redis, hosts)
     yield StorageRun(cluster, plan)
     if plan.shape.origin != FOUNDED:
         yield EarlierCluster(cluster, plan)

@@ -1,0 +1,17 @@
+"""Judges random requests exactly, by replaying them against a model of the store, as etcd's robustness tests do.
+
+Watches put all changes in order, also those of requests with an unknown outcome, so no search is needed.
+
+    model      what a request does to the keys, and its response, as the manual states it
+    calls      the requests of a history, and the revisions at which real time allows each to take effect
+    timeline   the keys at each revision, according to the watches
+    watches    each watch delivers exactly the timeline
+    leases     no lease ends early, or returns
+    checker    each revision is the work of one request, or the end of a lease; each response is the model's
+
+This package imports nothing of the store.
+"""
+
+from kvjepsen.checking.replay.checker import GUARANTEE, Replay, check
+
+__all__ = ["GUARANTEE", "Replay", "check"]
