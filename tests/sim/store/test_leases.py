@@ -1,5 +1,7 @@
 """Leases in the simulator: they expire on time and never early under any leader, and acknowledged keepalives hold."""
 
+from unittest.mock import patch
+
 import pytest
 
 from kvstore import limits
@@ -280,3 +282,22 @@ def test_lease_is_overdue_until_it_is_deleted_and_then_not_found(cluster):
         assert not running(cluster, name).leases.overdue
         with pytest.raises(LeaseNotFound):
             cluster.run(cluster.call(name, lambda node: node.lease(lease, timeout_s=2.0)))
+
+
+def test_lease_that_ends_while_it_is_read_is_not_shown_without_its_keys(cluster: SimCluster) -> None:
+    follower = other_than(cluster.leader())
+    lease = grant(cluster, follower, b"k")
+
+    async def revoke_while_reading(node: Node) -> None:
+        query = node.leases._query
+
+        async def query_and_revoke(*arguments, **options):
+            times_ms = await query(*arguments, **options)
+            await node.write(commands.revoke(lease), timeout_s=2.0)
+            return times_ms
+
+        with patch.object(type(node.leases), "_query", staticmethod(query_and_revoke)):
+            await node.lease(lease, timeout_s=2.0)
+
+    with pytest.raises(LeaseNotFound):
+        cluster.run(cluster.call(follower, revoke_while_reading))
