@@ -88,6 +88,7 @@ class KillIsolated(Fault):
     name = "kill-isolated"
     title = "a node is cut off, takes writes at ONE, and is killed and started before its links return"
     needs = frozenset({Requirement.PROCESSES, Requirement.LINKS})
+    duration_s = (0.1, 0.8)
     probes = (SURVIVAL,)
 
     @asynccontextmanager
@@ -96,8 +97,9 @@ class KillIsolated(Fault):
         writes = LastWrites(context, [target], ("one",))
 
         async with context.cut_off([target]) as links:
+            yield Injection([target], duration_s=0.0, cut_links=links)
             async with writes.writing():
-                yield Injection([target], cut_links=links)
+                await asyncio.sleep(context.rng.uniform(*self.duration_s))
                 await context.kill_at_once([target])
             await writes.restart_cut_off([target])
         await writes.check_healed()

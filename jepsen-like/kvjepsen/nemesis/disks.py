@@ -1,13 +1,17 @@
 """Disk faults: corruption, a full disk, slow syncs, and torn writes."""
 
+import os
 import random
+import shutil
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from kvcluster.privileged import copy_tree
 from kvcluster.supervisor import NodeCorrupt, NotReady
-from kvjepsen.nemesis import members
+from kvjepsen.checking.probes import GUARDS
+from kvjepsen.nemesis import guards, members
 from kvjepsen.nemesis.fault import FILLER_KEY, READY_S_MAX, EffectScope, Fault, FaultContext, Injection
 from kvjepsen.run.capabilities import Requirement
 from kvjepsen.run.observer import in_thread
@@ -132,27 +136,77 @@ class BitFlip(Fault):
         injection = Injection([target], f"{path.relative_to(data)}:{offset}", duration_s=0.0)
         yield injection
 
-        message = await self._expect_start_failure(context, target)
-        if path.name not in message or "offset" not in message:
-            raise CorruptionNotDetected(
-                f"{target} does not start, but does not name {path} and an offset either:\n{message}"
-            )
-        injection.effects.append(f"{target} refused to start, and named {path.name}")
+        injection.effects.append(await _expect_start_failure(context, target, path))
 
         await members.remove_member(context, target, force=True)
         await members.wipe_member(context, target)
         await members.add_member(context, target)
         injection.effects.append(f"{target} was replaced, and is a voter again")
 
-    async def _expect_start_failure(self, context: FaultContext, target: str) -> str:
+
+class WrongDisk(Fault):
+    """Starts a node on damaged data, and then on none. It must refuse both, and then gets its own data back.
+
+    A member that took part without its data could vote twice, and forget writes that it has acknowledged.
+    """
+
+    name = "wrong-disk"
+    title = "a node is started with a flipped bit, then with an empty disk, and then with its own data"
+    nodes_min = 3
+    probes = (GUARDS,)
+
+    @asynccontextmanager
+    async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
+        target = context.random_node()
+        data = context.cluster.topology.data_dir(target)
+        aside = context.cluster.topology.home(target) / "data.intact"
+        injection = Injection([target], duration_s=0.0)
+        yield injection
+
+        await context.kill_at_once([target])
+        aside.mkdir(mode=0o700)
+        await in_thread(copy_tree, data, aside)
+
+        path, _ = await in_thread(flip_random_bit, data, context.rng, context.vault)
+        injection.effects.append(await _expect_start_failure(context, target, path))
+
+        await members.wipe_member(context, target)
+        await in_thread(context.cluster.start, target)
+        await context.wait_until_responding(target)
+        await guards.try_non_member(context, target, "a member with an empty disk")
+        await context.kill_at_once([target])
+
+        await members.wipe_member(context, target)
+        await in_thread(_put_back, aside, data)
+        await in_thread(context.cluster.start, target)
+
+
+def _put_back(aside: Path, data: Path) -> None:
+    """Copy the files durably. `data` may be the mount point of an image, which a power loss copies as it is."""
+    copy_tree(aside, data)
+    shutil.rmtree(aside)
+    for path in (data, *data.rglob("*")):
+        fd = os.open(path, os.O_RDONLY)
         try:
-            await in_thread(context.cluster.start, target)
-            await in_thread(context.cluster.wait_ready, [target], READY_S_MAX)
-        except NodeCorrupt as error:
-            return str(error)
-        except NotReady as error:
-            raise CorruptionNotDetected(f"{target} did not exit with a corruption error: {error}") from error
-        raise CorruptionNotDetected(f"{target} started although a bit of its durable data was flipped")
+            os.fsync(fd)
+        finally:
+            os.close(fd)
+
+
+async def _expect_start_failure(context: FaultContext, target: str, damaged: Path) -> str:
+    """Start `target`, and describe its refusal. Raises CorruptionNotDetected."""
+    try:
+        await in_thread(context.cluster.start, target)
+        await in_thread(context.cluster.wait_ready, [target], READY_S_MAX)
+    except NodeCorrupt as error:
+        if damaged.name in str(error) and "offset" in str(error):
+            return f"{target} refused to start, and named {damaged.name}"
+        raise CorruptionNotDetected(
+            f"{target} does not start, but does not name {damaged} and an offset either:\n{error}"
+        ) from error
+    except NotReady as error:
+        raise CorruptionNotDetected(f"{target} did not exit with a corruption error: {error}") from error
+    raise CorruptionNotDetected(f"{target} started although a bit of {damaged} was flipped")
 
 
 def flip_random_bit(data: Path, rng: random.Random, vault: Vault = NO_KEYS) -> tuple[Path, int]:

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
 from enum import Enum
+from http import HTTPStatus
 from typing import Any, ClassVar, Final, TypeVar
 
 from kvcluster import faults, privileged, probe
@@ -37,7 +38,7 @@ READY_S_MAX: Final = 30.0
 _METRICS_TRIES: Final = 10
 _METRICS_PAUSE_S: Final = 0.1
 _POLL_S: Final = 0.05
-_METRIC_S_MAX: Final = 60.0
+_WAIT_S_MAX: Final = 60.0
 
 # The key that faults write to make the logs grow.
 FILLER_KEY: Final = b"nemesis/filler"
@@ -119,7 +120,7 @@ class FaultContext:
 
     async def insist(self, request: Callable[[], Awaitable[T]]) -> T:
         """Repeat `request` until it succeeds. Raises NotReady if that takes too long, or a node has exited."""
-        deadline = time.monotonic() + 2 * READY_S_MAX
+        deadline = time.monotonic() + _WAIT_S_MAX
         while True:
             try:
                 return await request()
@@ -211,16 +212,23 @@ class FaultContext:
 
     async def wait_metric_above(self, name: str, sample: str, bound: float, failure: str) -> None:
         """Poll the metric `sample` of node `name` until it exceeds `bound`. Raises NotReady."""
-        deadline = time.monotonic() + _METRIC_S_MAX
+        deadline = time.monotonic() + _WAIT_S_MAX
         while await self.metric(name, sample) <= bound:
             await in_thread(self.cluster.check_alive, [name])
             if time.monotonic() >= deadline:
-                raise NotReady(f"{failure} at {name} within {_METRIC_S_MAX:g} s")
+                raise NotReady(f"{failure} at {name} within {_WAIT_S_MAX:g} s")
             await asyncio.sleep(_POLL_S)
 
     async def wait_until_responding(self, name: str) -> None:
         """Wait until node `name` has started, with or without a leader. Raises NotReady."""
-        await self.wait_metric_above(name, "kv_raft_last_index", bound=0, failure="the start did not finish")
+        node = self.cluster.topology.node(name)
+        deadline = time.monotonic() + _WAIT_S_MAX
+        # Metrics need credentials in a sealed cluster, and a node without data knows none.
+        while (await in_thread(probe._get, node, "/livez"))[0] != HTTPStatus.OK:
+            await in_thread(self.cluster.check_alive, [name])
+            if time.monotonic() >= deadline:
+                raise NotReady(f"{name} did not start within {_WAIT_S_MAX:g} s")
+            await asyncio.sleep(_POLL_S)
 
 
 @dataclass

@@ -16,7 +16,8 @@ from kvstore.errors import KvError, LocalError
 from kvstore.model.membership import majority
 
 _CHANGE_S_MAX: Final = 2 * limits.TIMEOUT_MS_DEFAULT / 1_000  # longer than a leader works on a forwarded change
-_UNSERVABLE_S_MAX: Final = 0.7  # the client retries such a request until its time is up
+_UNSERVABLE_S_MAX: Final = 1.0  # the client retries such a request until its time is up
+_CONNECTIONS: Final = 8
 _LEASE_S: Final = 60
 _STALENESS_MS: Final = 100
 _STRANGER: Final = "stranger"
@@ -35,8 +36,9 @@ async def demand_refusals(context: FaultContext, node: str, attempts: Attempts) 
             await request
         except refusal:
             outcome = "held"
-        except (KvError, LocalError):
+        except (KvError, LocalError) as error:
             outcome = "undecided"
+            what += f": {type(error).__name__}"
         context.record_probe(node, GUARDS, what, outcome)
         return outcome
 
@@ -176,20 +178,20 @@ async def compact_and_try_the_past(context: FaultContext, client: AsyncClient, n
     await demand_refusals(context, node, attempts)
 
 
-async def try_removed_member(context: FaultContext, name: str) -> None:
-    """A member that was removed without force serves no level: nobody would replicate its writes, or tell it of any."""
+async def try_non_member(context: FaultContext, name: str, who: str) -> None:
+    """A node that is not the member `name` serves no level: nobody would replicate its writes, or tell it of any."""
     key = f"{context.new_prefix()}key"
-    async with context.client_of([name], _UNSERVABLE_S_MAX) as client:
+    async with _connected(context, name) as client:
         attempts: Attempts = {
-            "a write at ONE at a removed member": (client.put(key, b"", level="one"), KvError),
-            "a read at ONE at a removed member": (client.get(key, level="one"), KvError),
+            f"a write at ONE at {who}": (client.put(key, b"", level="one"), KvError),
+            f"a read at ONE at {who}": (client.get(key, level="one"), KvError),
         }
         await demand_refusals(context, name, attempts)
 
 
 async def _try_without_majority(context: FaultContext, name: str, key: str, lease: int, revision: int | None) -> None:
     """Ask `name`, which is cut off, for what only the others know: `key` has `revision`, and `lease` is revoked."""
-    async with context.client_of([name], _UNSERVABLE_S_MAX) as client:
+    async with _connected(context, name) as client:
         requests = {
             "a write at QUORUM": client.put(f"{key}/quorum", b""),
             "a read at QUORUM": client.get(key),
@@ -204,7 +206,7 @@ async def _try_without_majority(context: FaultContext, name: str, key: str, leas
 
 
 async def _try_level_all(context: FaultContext, node: str, key: str) -> None:
-    async with context.client_of([node], _UNSERVABLE_S_MAX) as client:
+    async with _connected(context, node) as client:
         requests = {
             "a write at ALL": client.put(f"{key}/all", b"", level="all"),
             "a transaction at ALL": client.txn((), [txn.Put(f"{key}/all", b"")], level="all"),
@@ -237,6 +239,15 @@ async def _try_changes_of_members(context: FaultContext, client: AsyncClient, no
     if "undecided" in outcomes:
         await asyncio.sleep(_CHANGE_S_MAX)  # the leader may still be at it, and would rightly agree once links return
     return outcomes
+
+
+@asynccontextmanager
+async def _connected(context: FaultContext, name: str) -> AsyncIterator[AsyncClient]:
+    """A client for requests that `name` cannot serve. It connects first, which could take all of their short time."""
+    async with context.client_of([name], _UNSERVABLE_S_MAX) as client:
+        documents = (client.cluster_document(timeout_s=_CHANGE_S_MAX) for _ in range(_CONNECTIONS))
+        await asyncio.gather(*documents, return_exceptions=True)
+        yield client
 
 
 async def _keep_alive(client: AsyncClient, lease: int) -> None:

@@ -4,7 +4,7 @@ from typing import Final
 
 from kvjepsen.nemesis.clocks import ClockDrift, ClockJump, ClockSet, Reboot
 from kvjepsen.nemesis.crashes import CrashAfterSegment, CrashAfterSnapshot, KillIsolated
-from kvjepsen.nemesis.disks import BitFlip, DiskFull, SlowStorage, SlowSync, TornTail
+from kvjepsen.nemesis.disks import BitFlip, DiskFull, SlowStorage, SlowSync, TornTail, WrongDisk
 from kvjepsen.nemesis.fault import Fault
 from kvjepsen.nemesis.guards import Guards
 from kvjepsen.nemesis.lag import CrashDuringInstallation, Lag
@@ -67,6 +67,7 @@ FAULTS: Final[dict[str, Fault]] = {
         PowerLoss(),
         TornTail(),
         BitFlip(),
+        WrongDisk(),
         Membership(),
         Guards(),
         DiskFull(),

@@ -47,9 +47,11 @@ class Lag(Fault):
         writes = LastWrites(context, [target], ("one",))
 
         async with context.cut_off([target]) as links:
-            injection = Injection([target], cut_links=links)
+            injection = Injection([target], duration_s=0.0, cut_links=links)
+            yield injection
+
             async with writes.writing():
-                yield injection
+                await asyncio.sleep(context.rng.uniform(*self.duration_s))
             index = await _compact_history(context, others)
             await _fill_until_log_begins_after(context, others, index)
             await self.before_snapshot(context, target)

@@ -53,7 +53,7 @@ class Membership(Fault):
         await in_thread(faults.delay, context.cluster.topology, context.links_of([target]), _HANDOFF_DELAY_MS)
         async with writes.writing():
             await remove_member(context, target, force=False)
-            await guards.try_removed_member(context, target)
+            await guards.try_non_member(context, target, "a removed member")
         await in_thread(faults.heal, context.cluster.topology)
         injection.effects.append(f"{target} removed")
 
