@@ -304,6 +304,17 @@ def test_pending_write_does_not_hide_a_later_one(site):
     assert site.cluster.node(site.holder).hints_pending == 0
 
 
+@pytest.mark.parametrize("position", [0, 1])
+@pytest.mark.parametrize("node", NODES)
+def test_batch_at_all_reports_every_voter_beside_an_unmet_condition(site, node, position):
+    puts = [batches.Put("k", "1", "all")]
+    puts.insert(position, batches.Put("absent", "1", "all", if_revision=1))
+
+    written = site.run(site.client.at(node).batch(puts))[1 - position]
+
+    assert (written.required, written.acked) == (3, 3)
+
+
 def test_parts_of_a_batch_keep_their_order_while_one_of_them_waits(site, monkeypatch):
     monkeypatch.setattr(limits, "BATCH_PART_OPS_MAX", 2)
     site.put_at_one()
