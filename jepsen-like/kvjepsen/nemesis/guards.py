@@ -245,8 +245,8 @@ async def _try_changes_of_members(context: FaultContext, client: AsyncClient, no
 async def _connected(context: FaultContext, name: str) -> AsyncIterator[AsyncClient]:
     """A client for requests that `name` cannot serve. It connects first, which could take all of their short time."""
     async with context.client_of([name], _UNSERVABLE_S_MAX) as client:
-        documents = (client.cluster_document(timeout_s=_CHANGE_S_MAX) for _ in range(_CONNECTIONS))
-        await asyncio.gather(*documents, return_exceptions=True)
+        ping = Request("GET", "/livez", "", {}, None, write=False, timed=False)
+        await asyncio.gather(*(client._send(ping, _CHANGE_S_MAX) for _ in range(_CONNECTIONS)), return_exceptions=True)
         yield client
 
 
