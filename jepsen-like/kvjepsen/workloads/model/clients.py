@@ -142,6 +142,8 @@ class Clients:
         except AttemptFailed as error:
             answers = [_failed(request, error) for request in requests]
         for invocation, answer in zip(invocations, answers, strict=True):
+            if level == "all":  # up to 0.20.0, an operation without effect lowers this count for its whole batch
+                answer.fields.pop("acked", None)
             self._complete(invocation, answer)
 
     async def _repeat_late(self, client: Client) -> None:
