@@ -9,6 +9,7 @@ from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.faults.base import SharedFaultState
 from kvjepsen.simulator.faults.kinds import KINDS
 from kvjepsen.simulator.faults.members import Add
+from kvjepsen.simulator.faults.own_entries import follow_own_entries
 from kvjepsen.simulator.faults.processes import Crash
 from kvjepsen.simulator.planning.plan import ALL, LEADER, ROLES, SOURCE, START, AimedFault, PlannedFault
 from kvstore.testing import SimCluster
@@ -19,7 +20,7 @@ class SimNemesis:
     """Injects and heals the faults of a simulated run.
 
     `injected` has the faults so far, with the nodes that they have hit, and `gray_nodes` the targets of gray faults.
-    `events` counts the events of all nodes' protocol traces.
+    `events` counts the events of all nodes' protocol traces, and the leaders' own entries.
     """
 
     def __init__(self, cluster: SimCluster, members: tuple[str, ...]) -> None:
@@ -85,6 +86,7 @@ class SimNemesis:
     def _follow_trace(self, process: SimProcess, _opened: object) -> None:
         assert process.node is not None
         process.node.trace.listeners.append(lambda event, _about: self._on_event(process.name, event))
+        follow_own_entries(process, lambda entry: self._on_event(process.name, entry.kind))
 
     def _on_event(self, host: str, event: str) -> None:
         self.events[event] += 1

@@ -10,7 +10,7 @@ from typing import Final
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.environment.hardware import draw_hardware
 from kvjepsen.simulator.environment.knobs import draw_knobs
-from kvjepsen.simulator.faults.aimed import draw_aimed_faults
+from kvjepsen.simulator.faults.aimed import draw_aimed_faults, draw_races
 from kvjepsen.simulator.faults.combined import COMBINED
 from kvjepsen.simulator.faults.copies import DISK_COPIES
 from kvjepsen.simulator.faults.disks import FULL_DISKS, SlowSync
@@ -18,6 +18,7 @@ from kvjepsen.simulator.faults.gray import with_gray_faults
 from kvjepsen.simulator.faults.kinds import KINDS
 from kvjepsen.simulator.faults.processes import Kill
 from kvjepsen.simulator.faults.upgrades import Hold
+from kvjepsen.simulator.guards import draw_guards
 from kvjepsen.simulator.planning.client_plans import with_churn, with_clients
 from kvjepsen.simulator.planning.plan import (
     BACKUPS,
@@ -62,7 +63,8 @@ def make_schedule(seed: int, *, members: bool = False, operations: int = _OPERAT
     plan = _with_random_requests(plan)
     plan = _with_model(plan)
     plan = _with_knobs(plan)
-    return _with_storage(plan)
+    plan = _with_storage(plan)
+    return plan._replace(guards=draw_guards(plan))
 
 
 def make_workers_schedule(seed: int) -> Schedule:
@@ -139,7 +141,7 @@ def _with_aimed_faults(plan: Schedule) -> Schedule:
     if plan.has_gray_faults:
         kinds.remove(SlowSync)  # a slow sync would last into the checks of the gray faults
     aimed = (fault for kind in kinds for fault in draw_aimed_faults(kind, plan.random(f"aimed {kind.name}")))
-    return plan._replace(aimed=tuple(sorted(aimed)))
+    return plan._replace(aimed=tuple(sorted((*aimed, *draw_races(plan)))))
 
 
 def _with_workloads(plan: Schedule, operations: int) -> Schedule:

@@ -169,6 +169,7 @@ class Schedule(NamedTuple):
     - `knobs`: sizes and settings that are very small (`kvjepsen.simulator.environment.knobs`).
     - `storage`: the features of `kvjepsen.simulator.invariants.storage`.
     - `probers`: run `kvjepsen.simulator.probers`.
+    - `guards`: the names of those in `kvjepsen.simulator.guards` that are tried at the end.
     - `exclusions`: for each check or workload that this plan has to leave out, the excuse.
     - `calm_from_s`: when all faults have ended, and the clients hurry through their remaining operations.
     - `small_disks`: disks that stay small until the end. Such a plan has no other faults or clients.
@@ -196,6 +197,7 @@ class Schedule(NamedTuple):
     probers: bool = False
     small_disks: SmallDisks | None = None
     model: bool = False
+    guards: tuple[str, ...] = ()
 
     @property
     def founders(self) -> tuple[str, ...]:
@@ -266,4 +268,5 @@ class Schedule(NamedTuple):
             *(f"knob {name} = {value}" for name, value in self.knobs.items()),
             *faults,
             *map(str, self.aimed),
+            *(f"guard {name}" for name in self.guards),
         ]

@@ -8,11 +8,14 @@ from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.faults.copies import DISK_COPIES
+from kvjepsen.simulator.faults.own_entries import OwnEntry, follow_own_entries
 from kvjepsen.simulator.planning.plan import Schedule
 from kvjepsen.simulator.probers.backups import BackupProber
 from kvjepsen.simulator.probers.base import Prober
+from kvjepsen.simulator.probers.feature_level import FeatureLevelProber
 from kvjepsen.simulator.probers.leases import LeaseProber
 from kvjepsen.simulator.probers.permissions import PermissionProber
+from kvjepsen.simulator.probers.races import RaceProber
 from kvjepsen.simulator.probers.reads import ReadProber
 from kvjepsen.simulator.probers.removals import RemovalProber
 from kvjepsen.simulator.probers.repetitions import RepetitionProber
@@ -20,6 +23,7 @@ from kvjepsen.simulator.probers.timeline import Timeline
 from kvjepsen.simulator.probers.watches import WatchProber
 from kvjepsen.simulator.workloads.base import FinalLog, SimWorkload
 from kvstore.testing import SimCluster
+from kvstore.testing.cluster import SimProcess
 
 PROBERS: Final[tuple[type[Prober], ...]] = (
     ReadProber,
@@ -29,6 +33,8 @@ PROBERS: Final[tuple[type[Prober], ...]] = (
     RepetitionProber,
     BackupProber,
     RemovalProber,
+    RaceProber,
+    FeatureLevelProber,
 )
 
 
@@ -45,11 +51,20 @@ class Probers(SimWorkload):
 
     def start(self) -> None:
         """Start the probers. They stop when a data directory is copied."""
+        self._cluster.on_boot.append(self._follow_own_entries)
         for prober in self._probers:
             prober.start()
             for fault in self._faults:
                 if Excuse.COPY_LOAD.covers(fault.kind in DISK_COPIES, fault):
                     self._cluster.loop.call_later(fault.at_s, prober.stop)
+
+    def _follow_own_entries(self, process: SimProcess, _opened: object) -> None:
+        follow_own_entries(process, lambda entry: self._cluster.loop.call_soon(self._on_own_entry, entry))
+
+    def _on_own_entry(self, entry: OwnEntry) -> None:
+        for prober in self._probers:
+            if prober.is_active:
+                prober.on_own_entry(entry)
 
     async def on_members_settled(self) -> None:
         """Make the last requests."""

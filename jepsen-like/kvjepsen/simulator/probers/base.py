@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, ClassVar, Final, TypeVar
 
+from kvjepsen.simulator.faults.own_entries import OwnEntry
 from kvjepsen.simulator.planning.plan import Schedule
 from kvjepsen.simulator.probers.timeline import Timeline
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
@@ -38,7 +39,7 @@ async def unless_failed(request: Awaitable[_T]) -> _T | None:
 
 
 class Prober:
-    """Tests one promise. A subclass overrides some of `run`, `on_boot`, `finish` and `check`."""
+    """Tests one promise. A subclass overrides some of `run`, `on_boot`, `on_own_entry`, `finish` and `check`."""
 
     NAME: ClassVar[str]
     TOLERATES_RANDOM_REQUESTS: ClassVar[bool] = True
@@ -72,6 +73,9 @@ class Prober:
 
     def on_boot(self, process: SimProcess, opened: DataDirectory) -> None:
         """A node has started, and has yet to replay its log."""
+
+    def on_own_entry(self, entry: OwnEntry) -> None:
+        """A leader has appended an entry of its own in this instant. A request that is sent now races with it."""
 
     async def finish(self) -> None:
         """Test the healed cluster, after `stop`."""

@@ -10,9 +10,11 @@
 
 import asyncio
 from dataclasses import dataclass
+from itertools import count
 from typing import Final
 
 from kvjepsen.simulator.checks.history import Violation
+from kvjepsen.simulator.faults.own_entries import KEY_EXPIRY, LEASE_EXPIRY, NEW_TERM, OwnEntry
 from kvjepsen.simulator.probers.base import SHORT_TIMEOUT_S, Prober, unless_failed
 from kvstore.model import commands
 
@@ -25,40 +27,63 @@ class _Lease:
     """`index` and `key_index` are log indexes by which the lease was granted and its key was put."""
 
     id: int
+    key: bytes
     ttl_s: float
     index: int
     key_index: int | None = None
+    due_s: float = 0.0
     guaranteed_until_s: float = 0.0
     is_revoked: bool = False
     has_ended: bool = False
 
-    @property
-    def key(self) -> bytes:
-        return b"prober/lease/%d" % self.id
-
 
 class LeaseProber(Prober):
-    """Holds one lease at a time, and renews it through any node, sometimes at the last moment."""
+    """Holds one lease at a time, and renews it through any node, sometimes only as its expiry is appended."""
 
     NAME = "leases"
     TOLERATES_RANDOM_REQUESTS = False
 
-    async def run(self) -> None:
-        while True:
-            await self.pause(0.2)
-            if lease := await self._grant():
-                self.tasks.start(self._attach_key(lease))
-                await self._hold(lease)
+    _held: _Lease | None = None
 
-    async def _grant(self) -> _Lease | None:
+    async def run(self) -> None:
+        for number in count():
+            await self.pause(0.2)
+            create = self._grant if self.rng.random() < 0.75 else self._put_with_own_lease
+            self._held = await create(b"prober/lease/%d" % number)
+            if self._held is not None:
+                await self._hold(self._held)
+
+    def on_own_entry(self, entry: OwnEntry) -> None:
+        lease = self._held
+        if lease is None or lease.has_ended:
+            return
+
+        # The expiry of keys names none. It also ends the lease of a put, if that was never renewed.
+        may_end_with_keys = entry.kind == KEY_EXPIRY and self.cluster.time.now >= lease.due_s
+        if may_end_with_keys or entry.kind == NEW_TERM or (entry.kind == LEASE_EXPIRY and lease.id in entry.leases):
+            self.tasks.start(self._keep_alive(lease, entry.host))
+
+    async def _put_with_own_lease(self, key: bytes) -> _Lease | None:
+        """Until it is renewed, such a lease counts as a deadline, which wrong clocks may shorten."""
+        ttl_ms = _TTLS_MS[0]
+        due_s = self.cluster.time.now + ttl_ms / 1000
+        if await self.try_write(commands.put(key, b"held", ttl_ms=ttl_ms)) is None:
+            return None
+
+        index = self.cluster.invariants.commit_index
+        records = filter(None, (node.machine.get(key) for node in self.nodes().values()))
+        return next((_Lease(record.lease, key, ttl_ms / 1000, index, index, due_s) for record in records), None)
+
+    async def _grant(self, key: bytes) -> _Lease | None:
         ttl_ms = self.rng.choice(_TTLS_MS)
         sent_s = self.cluster.time.now
         granted = await self.try_write(commands.grant(ttl_ms))
         if granted is None:
             return None
 
-        lease = _Lease(granted.revision, ttl_ms / 1000, self.cluster.invariants.commit_index)
+        lease = _Lease(granted.revision, key, ttl_ms / 1000, self.cluster.invariants.commit_index)
         self._extend(lease, sent_s)
+        self.tasks.start(self._attach_key(lease))
         return lease
 
     async def _attach_key(self, lease: _Lease) -> None:
@@ -67,9 +92,10 @@ class LeaseProber(Prober):
 
     async def _hold(self, lease: _Lease) -> None:
         while not lease.has_ended:
-            left_s = lease.guaranteed_until_s - self.cluster.time.now
-            if left_s > 0 and self.rng.random() < 0.15:
-                await asyncio.sleep(left_s + self.rng.uniform(-0.02, 0.05))  # the keepalive races with the expiry
+            left_s = lease.due_s - self.cluster.time.now
+            if left_s > 0 and self.rng.random() < 0.3:
+                # The keepalive races with the expiry, or leaves that to `on_own_entry`.
+                await asyncio.sleep(left_s + self.rng.choice((self.rng.uniform(-0.02, 0.05), 0.2)))
             else:
                 await asyncio.sleep(self.rng.uniform(0.1, 0.5) * lease.ttl_s)
 
@@ -112,6 +138,7 @@ class LeaseProber(Prober):
 
     def _extend(self, lease: _Lease, sent_s: float) -> None:
         lease.guaranteed_until_s = max(lease.guaranteed_until_s, sent_s + lease.ttl_s * _CLOCK_RATE_MIN)
+        lease.due_s = lease.guaranteed_until_s
         self.tasks.start(self._inspect_before_expiry(lease))
 
     async def _inspect_before_expiry(self, lease: _Lease) -> None:

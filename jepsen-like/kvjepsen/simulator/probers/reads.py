@@ -13,6 +13,7 @@ from itertools import count
 from typing import Final
 
 from kvjepsen.simulator.checks.history import Violation
+from kvjepsen.simulator.faults.own_entries import MEMBER_CHANGE, NEW_TERM, OwnEntry
 from kvjepsen.simulator.planning.plan import Schedule
 from kvjepsen.simulator.probers.base import TIMEOUT_S, Prober, unless_failed
 from kvjepsen.simulator.probers.timeline import Timeline
@@ -29,7 +30,7 @@ _OVERLAP_DELAYS_S: Final = (0.1, 0.2, 0.3, 0.6)
 
 
 class ReadProber(Prober):
-    """Reads at every node around each of its writes, and at each node that starts."""
+    """Reads at every node around each of its writes, at each node that starts, and amid the leader's own entries."""
 
     NAME = "reads"
 
@@ -47,6 +48,10 @@ class ReadProber(Prober):
 
     def on_boot(self, process: SimProcess, _opened: DataDirectory) -> None:
         self.tasks.start(self._read(process.name))
+
+    def on_own_entry(self, entry: OwnEntry) -> None:
+        if entry.kind in (NEW_TERM, MEMBER_CHANGE) or self.rng.random() < 0.1:
+            self.tasks.start(self._read(entry.host))
 
     async def _write_amid_reads(self, value: bytes) -> None:
         for host in self.nodes():

@@ -1,7 +1,10 @@
-"""A removed node refuses every request, and raises the alarm `removed`, once it reaches a member.
+"""A removal without force loses no write, and a removed node serves nothing.
 
-That holds for a node that kept running, and for a disk that seemed lost and returns after a successor has taken its
-name. The other probers send requests to removed nodes throughout the run.
+1. When a leader appends such a removal of a voter, that voter has stopped serving level ONE, and has no pending write.
+2. A removed node refuses every request, and raises the alarm `removed`, once it reaches a member. That holds for a node
+   that kept running, and for a disk that seemed lost and returns after a successor has taken its name.
+
+The other probers send requests to removed nodes throughout the run.
 """
 
 import asyncio
@@ -10,15 +13,18 @@ from typing import Any, Final
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks.history import Violation
-from kvjepsen.simulator.planning.plan import ROTATION
+from kvjepsen.simulator.faults.own_entries import MEMBER_CHANGE, OwnEntry
+from kvjepsen.simulator.planning.plan import ROTATION, Schedule
 from kvjepsen.simulator.probers.base import SHORT_TIMEOUT_S, Prober
 from kvstore.model.membership import Configuration
 from kvstore.model.primitives import Level
 from kvstore.node.base.alarms import REMOVED
+from kvstore.node.base.directory import DataDirectory
+from kvstore.node.hinted.hints import HintLog
 from kvstore.raft.membership import decode_configuration
 from kvstore.storage.entry import CONFIGURATION
 from kvstore.testing import SimDisk
-from kvstore.testing.cluster import SimNode
+from kvstore.testing.cluster import SimCluster, SimNode, SimProcess
 
 _NOTICE_S_MAX: Final = 8.0
 _KEY: Final = b"prober/removed"
@@ -33,9 +39,33 @@ _REQUESTS: Final[dict[str, partial[Any]]] = {
 
 
 class RemovalProber(Prober):
-    """Tests every former member in the healed cluster."""
+    """Looks at each voter that is being removed, and tests every former member in the healed cluster."""
 
     NAME = "removals"
+
+    def __init__(self, cluster: SimCluster, schedule: Schedule) -> None:
+        super().__init__(cluster, schedule)
+        self._hints: dict[str, HintLog] = {}  # those of each host's latest process, even if it has ended
+
+    def on_boot(self, process: SimProcess, _opened: DataDirectory) -> None:
+        assert process.node is not None
+        self._hints[process.name] = process.node._hints
+
+    def on_own_entry(self, entry: OwnEntry) -> None:
+        leader = self.cluster.node(entry.host)
+        if entry.kind != MEMBER_CHANGE or leader is None or leader.engine.configuration.index != entry.log_index:
+            return
+
+        # Only a member that has lost its disk is removed by force.
+        before = leader.engine.configuration_at(entry.log_index - 1)
+        for name in set(before.voters) - set(leader.engine.configuration.names) - self.cluster.wiped:
+            hints = self._hints.get(name)
+            if hints is None or not hints.retired:
+                raise Violation(f"a removal may lose writes: {name} is removed without force, and serves level one")
+            # The writes of an earlier start may be applied, and still look pending.
+            if (oldest := hints.oldest) is not None and oldest.epoch == hints.epoch:
+                raise Violation(f"a removal may lose writes: {name} is removed without force, and holds {oldest}")
+            self.checked += 1
 
     async def finish(self) -> None:
         cluster = self.cluster

@@ -3,7 +3,7 @@
 1. A repetition that succeeds has the result of the first attempt, at any node and after any restart or snapshot.
 2. A node that has applied the write never calls a repetition `not_applied`, even if it has no leader or no room. Only a
    fenced node may, because it refuses every request.
-3. Once its client has raised the session's floor or closed the session, a late copy may fail, but never runs again.
+3. Once its client has raised the session's floor or the session has ended, a late copy may fail, but never runs again.
 """
 
 from functools import partial
@@ -11,6 +11,7 @@ from itertools import count
 from typing import Final, NamedTuple
 
 from kvjepsen.simulator.checks.history import Violation
+from kvjepsen.simulator.faults.own_entries import CLOCK_STEP, KEY_EXPIRY, NEW_TERM, OwnEntry
 from kvjepsen.simulator.planning.plan import Schedule
 from kvjepsen.simulator.probers.base import SHORT_TIMEOUT_S, Prober, unless_failed
 from kvstore.errors import KvError
@@ -43,7 +44,7 @@ class RepetitionProber(Prober):
     def __init__(self, cluster: SimCluster, schedule: Schedule) -> None:
         super().__init__(cluster, schedule)
         self._writes: list[_Write] = []
-        self._uses_sessions = not schedule.knobs.keys() & _KNOBS_THAT_END_SESSIONS
+        self._may_lose_sessions = bool(schedule.knobs.keys() & _KNOBS_THAT_END_SESSIONS)
 
     async def run(self) -> None:
         for number in count():
@@ -58,9 +59,14 @@ class RepetitionProber(Prober):
         if self.rng.random() < 0.3:
             self._start_repetition(process.name)
 
+    def on_own_entry(self, entry: OwnEntry) -> None:
+        # A new leader may not have applied the write yet. The other two entries move the time by which names expire.
+        if entry.kind in (NEW_TERM, CLOCK_STEP) or (entry.kind == KEY_EXPIRY and self.rng.random() < 0.2):
+            self._start_repetition(entry.host)
+
     async def _write(self, key: bytes) -> None:
         name: IdempotencyToken = key
-        if self._uses_sessions and self.rng.random() < 0.5:
+        if self.rng.random() < 0.5:
             opened = await self.try_write(commands.open_session())
             if opened:
                 name = (opened.revision, 1, 1)  # the first write of the new session
@@ -78,7 +84,7 @@ class RepetitionProber(Prober):
             return
 
         log_index = self.cluster.invariants.commit_index
-        is_released = False
+        is_released = isinstance(name, tuple) and self._may_lose_sessions
         if isinstance(name, tuple) and self.rng.random() < 0.5:
             is_released = True
             await self._release_result(name[0])

@@ -31,6 +31,7 @@ from kvjepsen.simulator.faults.kinds import KINDS
 from kvjepsen.simulator.faults.nemesis import SimNemesis
 from kvjepsen.simulator.faults.processes import LongTurn
 from kvjepsen.simulator.faults.wall_clocks import WRONG_CLOCKS
+from kvjepsen.simulator.guards import try_guards
 from kvjepsen.simulator.invariants.log import LogInvariants
 from kvjepsen.simulator.invariants.long_turns import check_long_turns
 from kvjepsen.simulator.invariants.nodes import check_level_all
@@ -205,6 +206,7 @@ class Run:
         try:
             with counting_excuses(excuses), self._environment(), self._ending_on_double_vote():
                 self._execute_plan()
+                try_guards(self.cluster, self.schedule, counts)
                 if self.schedule.has_fault(LongTurn.name):
                     check_long_turns(self.cluster, self._voters())  # last, because it leaves a node failed
         except EndedEarly as error:
