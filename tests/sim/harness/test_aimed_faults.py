@@ -2,12 +2,18 @@
 
 from pathlib import Path
 
+import pytest
+
 import kvstore
+from kvjepsen.simulator.faults import own_entries
+from kvjepsen.simulator.faults.aimed import _ENTRY_CHANCES
 from kvjepsen.simulator.planning.generator import make_schedule
 from kvjepsen.simulator.planning.plan import LEADER, SOURCE, START, AimedFault, PlannedFault, Schedule
 from kvjepsen.simulator.running.run import Run
 from kvjepsen.simulator.running.shrink import shrink
+from kvstore.model.features import LEVEL
 from kvstore.testing.cluster import silence_logs
+from tests.support.harness.plans import fault, lead, plan, put
 
 PLAN = Schedule(seed=1, tight=False, nodes=("n1", "n2", "n3"), spares=(), faults=(), clients=())
 
@@ -58,7 +64,32 @@ def test_plans_aim_only_at_events_that_nodes_record():
     events = {each.event for seed in range(20) for each in make_schedule(seed, operations=1).aimed}
 
     assert events >= {"leads", "members", "snapshot_received", "log_truncated"}
-    assert {event for event in events if f'("{event}", ' not in source} == {START}
+    assert {event for event in events if f'("{event}", ' not in source} - {*_ENTRY_CHANCES} == {START}
+
+
+@pytest.mark.parametrize(
+    ("entry", "steps"),
+    {
+        own_entries.LEASE_EXPIRY: [put(1.2, "n1", ttl_s=1.0), fault(0.0, 4.0, "hold", "n3", amount=LEVEL - 1)],
+        own_entries.KEY_EXPIRY: [put(1.2, "n1", "one", ttl_s=1.0)],
+        own_entries.HANDOFF: [put(1.2, "n2", "one")],
+        own_entries.PREFLIGHT: [lead(1.5, "n2")],
+        own_entries.MEMBER_CHANGE: [fault(1.2, 2.0, "remove", "n3")],
+        own_entries.LEVEL_RISE: [fault(0.0, 1.5, "hold", "n3", amount=LEVEL - 1)],
+    }.items(),
+)
+def test_fault_races_with_an_entry_of_the_leader(entry, steps):
+    silence_logs()
+    uncommitted = []
+
+    def trace(line):
+        if f"aimed at {entry}" in line:
+            journal = run.cluster.monitors[run.cluster.leader()].journal
+            uncommitted.append(journal.last_index - run.cluster.invariants.commit_index)
+
+    run = Run(plan(*steps, aimed=(AimedFault(1.1, 5.0, entry, "kill", SOURCE, lasts_s=0.1),)), trace)
+    assert run.execute().problem is None
+    assert [count > 0 for count in uncommitted] == [True]
 
 
 def test_shrinking_drops_aimed_faults():

@@ -12,12 +12,15 @@ from kvjepsen.simulator.faults.disks import BulkWrites
 from kvjepsen.simulator.planning.generator import make_schedule
 from kvjepsen.simulator.planning.plan import PlannedFault, Schedule, Shape
 from kvjepsen.simulator.probers import permissions
+from kvjepsen.simulator.probers.feature_level import NEWEST_OPERATION
 from kvjepsen.simulator.probers.forbidden_requests import REQUESTS_BY_VERB, Target
 from kvjepsen.simulator.probers.removals import RemovalProber
 from kvjepsen.simulator.running.run import run
 from kvstore.auth import Authenticator
 from kvstore.model import commands
 from kvstore.model.auth import ADMIN, DELETE, NAMES, Rights
+from kvstore.model.features import LEVEL
+from kvstore.model.operations import required_level
 from kvstore.node.leases.leases import LeaseKeeper
 from kvstore.node.local.watches import Watch, Watches
 from kvstore.node.membership.removal import RemovalCheck
@@ -30,6 +33,7 @@ from kvstore.service.guards import GuardedWatch
 from kvstore.state.auth import Auth
 from kvstore.state.retries.sessions import Sessions
 from kvstore.testing import SimCluster
+from tests.support.harness import planted_bugs
 from tests.support.store.sim_levels import NODES, leader_and_followers, three_nodes, write
 
 PLAN = Schedule(
@@ -231,3 +235,25 @@ def test_member_whose_move_is_not_recorded_counts_as_unreachable():
 def test_replaced_node_that_ignores_its_removal_is_noticed():
     faults = [PlannedFault(at_s=1.0, until_s=2.0, kind="replace", nodes=("n3",))]
     check_detection("removals", faults, patch.object(RemovalCheck, "on_unlisted"), "a removal goes unnoticed")
+
+
+def test_keepalive_that_overtakes_the_expiry_is_noticed():
+    bug = planted_bugs.KEEPALIVE_OVERTAKES_EXPIRY
+    check_detection("leases", LONG_CALM, bug, "a renewed lease has ended early")
+
+
+def test_put_that_leaves_the_old_deadline_is_noticed():
+    check_detection("races", LONG_CALM, planted_bugs.PUT_KEEPS_DEADLINE, "a race has the wrong")
+
+
+def test_removal_of_a_voter_that_still_serves_level_one_is_noticed():
+    faults = [*ISOLATION, PlannedFault(at_s=1.8, until_s=2.6, kind="remove", nodes=("n3",))]
+    bug = planted_bugs.UNKNOWN_COUNTS_AS_NONE
+    check_detection("removals", faults, bug, "a removal may lose writes")
+
+
+def test_operation_above_the_held_level_is_noticed():
+    assert required_level(NEWEST_OPERATION) == LEVEL, "choose an operation of the new level"
+    hold = PlannedFault(at_s=0.0, until_s=2.5, kind="hold", nodes=("n3",), amount=LEVEL - 1)
+    bug = planted_bugs.QUORUM_IGNORES_HELD_LEVEL
+    check_detection("feature_level", [hold], bug, "an operation of a held feature level")

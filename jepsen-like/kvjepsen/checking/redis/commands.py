@@ -13,8 +13,8 @@ from kvjepsen.checking.redis.model import Command
 
 Form = Sequence[str]
 
-TTL_S: Final = 300 * 86_400
-"""So long that no key expires, and short enough for a lease."""
+TTL_S: Final = 20 * 365 * 86_400
+"""So long that no key expires, even if wrong clocks count years as a downtime."""
 
 
 def parse_forms(text: str) -> list[Form]:

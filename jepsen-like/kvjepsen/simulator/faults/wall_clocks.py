@@ -32,13 +32,13 @@ class ClockJump(FaultKind):
 
 
 class SetClock(TimingFault):
-    """Clocks are set ahead or back by up to three months."""
+    """Clocks are set ahead or back by up to 400 days."""
 
     name = "set-clock"
     chance = 0.3
-    # Around a downtime, a majority's error shortens times to live. Three such faults must leave some of the 300 days
+    # Around a downtime, a majority's error shortens times to live. Three such faults must leave most of `TTL_S`,
     # on which the checks of Redis rely. `invariants.expiry` has the keys that do expire early.
-    amounts = (10_000, 45_000, 660_000, 6 * 3_600_000, 90 * 86_400_000)
+    amounts = (10_000, 45_000, 660_000, 6 * 3_600_000, 400 * 86_400_000)
 
     @classmethod
     def draw_amount(cls, rng: random.Random, plan: Schedule) -> int:

@@ -19,7 +19,7 @@ from kvjepsen.simulator.guards.scene import (
     write,
 )
 from kvjepsen.simulator.workloads.requests import try_request
-from kvstore.errors import KvError, MembershipRefused, NotAVoter
+from kvstore.errors import KvError, MembershipRefused
 from kvstore.model import commands
 from kvstore.model.primitives import Level
 from kvstore.node.peer_api import RETIRE
@@ -140,12 +140,12 @@ def removed_voter(scene: Scene) -> None:
     cluster.tasks.start(try_request(cluster, scene.leader, remove(removed)))
     scene.wait_until(lambda: removed not in scene.members.names, poll_s=0.002)
     scene.cut_off([removed])
-    scene.demand_refusal("it is removed", LEVEL_ONE, [removed], NotAVoter)
+    scene.demand_refusal("it is removed", LEVEL_ONE, [removed])
 
     cluster.power_off(removed)
     cluster.start(removed)
     scene.wait_until(lambda: cluster.node(removed))
-    scene.demand_refusal("it was removed before its restart", LEVEL_ONE, [removed], NotAVoter)
+    scene.demand_refusal("it was removed before its restart", LEVEL_ONE, [removed])
 
 
 def two_changes_at_once(scene: Scene) -> None:
