@@ -79,7 +79,10 @@ OPEN_GUARDS = {
     "removal_with_pending_writes": [Bug(Retirement._retire_this_node, "return len(self._hints)", "return 0")],
     "removed_voter": [Bug(VoterStatus.serves_level_one.fget, "self._hints.retired or ", "")],
     "two_changes_at_once": [Bug(membership.find_objection, "if present.index > commit_index:", "if False:")],
-    "wiped_voter": [Bug(VoterStatus.refusal, "if not waits_for:", "if True:")],
+    "wiped_voter": [
+        Bug(VoterStatus._is_voter_in, "else self._context.engine.is_founder", "else True"),
+        Bug(VoterStatus.refusal, "if not waits_for:", "if True:"),
+    ],
     "learner_that_falls_behind": [Bug(Membership._promote_a_learner, "1, math.inf)", "1, math.inf, test_disks=False)")],
     "foreign_node": [
         Bug(Registry.objection, "hello.cluster_id != self.hello.cluster_id", "False"),

@@ -33,14 +33,16 @@ def wiped_voter(scene: Scene) -> None:
     # In any other cluster, the flags of a founder may found a second one (docs/internals/consistency.md).
     has_founders = scene.voters == cluster.first_names and not cluster.wiped and not cluster.invariants.restored_index
     _start_empty(scene, wiped, as_founder=has_founders and scene.rng.random() < 0.5)
-    scene.wait_until(lambda: cluster.node(wiped))
+    scene.wait_until(lambda: cluster.node(wiped), poll_s=0.001)
 
     why = f"{wiped} has lost its disk"
-    put_at_all = {"a put at level all": write(commands.put(KEY, b""), Level.ALL)}
-    for pause_s in (0.0, TIMEOUT_S):  # before and after it has reached its peers
-        cluster.run_for(pause_s)
-        scene.demand_refusal(why, LEVEL_ONE, [wiped])
-        scene.demand_refusal(why, put_at_all, [scene.leader])
+    scene.cut_off([wiped])
+    scene.demand_refusal(f"{why}, and has not reached its peers", LEVEL_ONE, [wiped])
+
+    cluster.network.heal_all()
+    cluster.run_for(TIMEOUT_S)
+    scene.demand_refusal(why, LEVEL_ONE, [wiped])
+    scene.demand_refusal(why, {"a put at level all": write(commands.put(KEY, b""), Level.ALL)}, [scene.leader])
     scene.demand(cluster.monitors[wiped].journal.last_index == 1, f"{why}, and is sent the log of the former member")
 
 
