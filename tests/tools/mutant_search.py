@@ -98,7 +98,7 @@ _SEARCHES: Final = {
 def _search(seeds: range, mutant: str) -> tuple[str, int | None, int]:
     """The mutant, the first of `seeds` that finds it, and the number of runs."""
     search = _SEARCHES.get(mutant, Search())
-    unneeded = {"redis", "expiry", "cache", "order", "probers"} - {search.workload}
+    unneeded = {"redis", "expiry", "cache", "order", "probers", "guards"} - {search.workload}
     runs = 0
     for plan in filter(search.may_find, map(make_schedule, seeds)):
         if plan.has_random_requests and search.workload != "redis":

@@ -50,7 +50,7 @@ _CONTENT_READS: Final = {
 
 
 def outlives_run(remaining_ms: int) -> bool:
-    """Whether `remaining_ms` can be the longest lease, or what wrong clocks have left of TTL_S. No run waits for it."""
+    """Whether `remaining_ms` can be a lease of months, or what wrong clocks have left of TTL_S. No run waits for it."""
     return 86_400 < remaining_ms / 1_000 < TTL_S + 3_600
 
 

@@ -10,7 +10,6 @@ from contextlib import suppress
 from typing import Final
 
 from kvjepsen.checking import replay
-from kvjepsen.checking.redis.commands import TTL_S
 from kvjepsen.checking.replay.leases import EarlyExpiry
 from kvjepsen.records import ANY_NODE, Pairing, Recorder
 from kvjepsen.simulator.checks.early_expiry import early_expiry
@@ -25,7 +24,7 @@ from kvjepsen.workloads.model.watchers import Follower, visit, watch_over_http
 from kvstore.util.tasks import Tasks
 
 _PREFIX: Final = "model/"
-_TTLS_S: Final = (1.0, 1.0, 1.0, 1.6, TTL_S)  # 1.6 s is a long lease in runs that check expiry; no run waits for TTL_S
+_TTLS_S: Final = (1.0, 1.0, 1.0, 1.6, 300 * 86_400)  # 1.6 s is a long lease in runs that check expiry
 _SMALL_VALUE_BYTES: Final = (0, 0, 0, 100)
 _ANY_VALUE_BYTES: Final = (*_SMALL_VALUE_BYTES * 20, 2_000, 2_000, 20_000)
 _SUCCESSES_MIN: Final = 100
