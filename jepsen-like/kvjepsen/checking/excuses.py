@@ -76,6 +76,7 @@ class Excuse(Enum):
     EXTENDED_LEASE = "lease ended late", "A lease gets extra time where its holder could not renew it", _EXPIRY
     NO_COMMITS = "key expired late in an outage", "While the cluster commits writes, a due key is deleted", _EXPIRY
     DOWNTIME = "key expired late after a downtime", "less 2.1 s for the drift between clocks", _EXPIRY
+    SHORT_DOWNTIME = "key expired late by wrong clocks", "less downtime is subtracted, and keys expire late", _EXPIRY
     STALLED_MESSAGE = "deadline delayed", "An election delays deadlines by the time that one message takes", _EXPIRY
     EARLY_EXPIRY = "key expired early by a majority's clocks", "older keys expire early by as much", _EXPIRY
 

@@ -5,18 +5,22 @@ named `final` pops jobs until the queue stays empty. The kinds of finding:
 
     lost         acknowledged, and never taken
     unexpected   taken, though it was refused or never enqueued
-    repeated     taken again, though no fault was injected between a minute before the earlier take and 2 s after it
+    repeated     taken again, though no fault was injected from a minute before the earlier take until that was final
+
+A take is final once its acknowledgement is committed. A stalled machine delays that without bound, so it counts as
+final only after its node has gone on committing pushes for 2 s.
 """
 
 from dataclasses import dataclass
 from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
+from kvjepsen.checking.served_time import ServedTime
 from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import FINAL, History, Operation
 
 _FAULT_EFFECT_NS: Final = 60 * 10**9
-_FINAL_AFTER_NS: Final = 2 * 10**9  # a reply's acknowledgement and its commit, on a loaded machine
+_FINAL_AFTER_NS: Final = 2 * 10**9
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,5 +70,10 @@ def check(history: History) -> Jobs:
 
 def _fault_explains_repeat(history: History, previous: Operation, repeat: Operation) -> bool:
     since_ns = (previous.t_ns or 0) - _FAULT_EFFECT_NS
-    until_ns = (previous.ended_ns or 0) + _FINAL_AFTER_NS
-    return any(fault.i < repeat.ended and since_ns <= (fault.t_ns or 0) <= until_ns for fault in history.faults)
+    faults_ns = [fault.t_ns or 0 for fault in history.faults if fault.i < repeat.ended]
+    first_ns = next((fault_ns for fault_ns in faults_ns if fault_ns >= since_ns), None)
+    if first_ns is None:
+        return False
+
+    served = ServedTime(op for op in history.operations if op.f == "enqueue" and op.node == previous.node)
+    return served.between(previous.ended_ns or 0, first_ns) <= _FINAL_AFTER_NS

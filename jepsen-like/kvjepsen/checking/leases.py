@@ -16,38 +16,19 @@ requests: only short intervals between two acknowledged operations count. A QUOR
   leadership, and each new leader restarts the time to live; the grace period covers one such change.
 """
 
-from bisect import bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from itertools import accumulate, pairwise
 from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
+from kvjepsen.checking.served_time import GAP_NS_MAX, ServedTime
 from kvjepsen.checking.verdict import Findings, Result, Verdict, first_findings
 from kvjepsen.records import FINAL, GONE, History, Operation
 
-_GAP_NS_MAX: Final = 200 * 10**6
 _GRACE_NS: Final = 2 * 10**9
 # Twice the workload's longest time to live (a leadership transfer leaves no gap in served time), plus `_GRACE_NS`.
 _LEASE_GRACE_NS: Final = 6 * 10**9 + _GRACE_NS
 _WALL_CLOCK_FAULTS: Final = "clock-"  # the prefix of their names
-
-
-class _ServedTime:
-    """Measures for how long the cluster was serving requests.
-
-    The time between two successive acknowledgements of `operations` counts if it is at most `_GAP_NS_MAX`.
-    """
-
-    def __init__(self, operations: Iterable[Operation]) -> None:
-        self._times = sorted(op.ended_ns for op in operations if op.outcome == "ok" and op.ended_ns is not None)
-        steps = (later - earlier for earlier, later in pairwise(self._times))
-        self._served = [0, *accumulate(step if step <= _GAP_NS_MAX else 0 for step in steps)]
-
-    def between(self, start_ns: int, end_ns: int) -> int:
-        first = bisect_right(self._times, start_ns)
-        last = bisect_right(self._times, end_ns) - 1
-        return self._served[last] - self._served[first] if first < last else 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,7 +47,7 @@ class Leases(Result):
 
 def check(history: History) -> Leases:
     """Check every leased key in the history. If no keepalive succeeded, the promise was not tested."""
-    served = _ServedTime(op for op in history.operations if op.linearizable)
+    served = ServedTime(op for op in history.operations if op.linearizable)
     faults = [fault.t_ns or 0 for fault in history.faults if not fault.f.startswith(_WALL_CLOCK_FAULTS)]
     terms = [(report.t_ns or 0, report.view["term"]) for report in history.observations if "term" in report.view]
 
@@ -78,7 +59,7 @@ def check(history: History) -> Leases:
 
         leader_changes = len({term for seen_ns, term in terms if since_ns <= seen_ns <= read_ns}) - 1
         had_fault = any(since_ns <= fault_ns <= read_ns for fault_ns in faults)
-        had_outage = served.between(since_ns, read_ns) < _LEASE_GRACE_NS - _GAP_NS_MAX
+        had_outage = served.between(since_ns, read_ns) < _LEASE_GRACE_NS - GAP_NS_MAX
         return not Excuse.EXTENDED_LEASE.covers(leader_changes > 1 or had_fault or had_outage)
 
     result = _check_expiry_times(history, is_late)
@@ -89,7 +70,7 @@ def check(history: History) -> Leases:
 
 def check_deadlines(history: History) -> Leases:
     """Check that no key with a time to live expired early or late. Each key is written once, by an `attach`."""
-    served = _ServedTime(op for op in history.operations if op.f == "attach")
+    served = ServedTime(op for op in history.operations if op.f == "attach")
 
     def is_late(renewals: Sequence[Operation], read_ns: int) -> bool:
         (put,) = renewals

@@ -308,8 +308,12 @@ class ExpiryWorkload(SimWorkload):
 
         # The item may be late by virtual time. That is allowed, but counted.
         if self._cluster.time.now > item.guaranteed_until_s + _LATENESS_ALLOWED_S:
-            excuse = Excuse.EXTENDED_LEASE if item.deadline_s is None else Excuse.DOWNTIME
-            excuse.use(case=item.name)
+            if item.deadline_s is None:
+                Excuse.EXTENDED_LEASE.use(case=item.name)
+            elif self._schedule.has_fault(*WRONG_CLOCKS):
+                Excuse.SHORT_DOWNTIME.use(case=item.name)
+            else:
+                Excuse.HELD_LEVEL.use(case=item.name)
 
     def _due_served_s(self, item: _ExpiringItem, began_served_s: float) -> float:
         """Return the total serving time of the cluster at which `item` is due to expire, without any tolerance."""

@@ -15,14 +15,18 @@ def check_tokens(events):
     """Check a history written as tokens.
 
     `+1`, `?1`, `-1`: enqueuing job 1 succeeds, has an unknown outcome, or fails. `1`: job 1 is taken. `!`: a fault.
-    `.`: the final take finds the queue empty. `~`: three seconds pass.
+    `.`: the final take finds the queue empty. `~`: three seconds pass without a response. `=`: pushes are
+    acknowledged for three seconds, and their jobs are taken.
     """
     sink = io.BytesIO()
     now_ns = 0
     recorder = Recorder(sink, lambda: now_ns)
 
-    for process, event in enumerate(events.split()):
-        if event == "!":
+    served = " ".join(f"+{job} {job} ," for job in range(100, 130))
+    for process, event in enumerate(events.replace("=", served).split()):
+        if event == ",":
+            now_ns += 10**8
+        elif event == "!":
             recorder.fault("kill")
         elif event == "~":
             now_ns += 3 * 10**9
@@ -47,7 +51,8 @@ def check_tokens(events):
         ("+1 ?2 ?3 -4 2 1 .", []),
         ("+1 1 ! 1 .", []),
         ("+1 ! ~ 1 ~ 1 .", []),
-        ("+1 1 ~ ! 1 .", ["repeated"]),
+        ("+1 1 ~ ! 1 .", []),
+        ("+1 1 = ! 1 .", ["repeated"]),
         ("+1 +2 1 .", ["lost"]),
         ("+1 1 1 ! .", ["repeated"]),
         ("-1 1 2 .", ["unexpected", "unexpected"]),
