@@ -21,7 +21,8 @@ from kvjepsen.checking.verdict import Verdict
 from kvjepsen.checking.witness import find_witness
 from kvjepsen.records import NEVER, History, Operation
 
-# The functions of the history format that other checkers judge. `append` is among them for its lists.
+# The functions of the history format that other checkers judge. `append` is among them for its lists, and
+# `change`, `compacted` and `watched` for the histories of releases up to 0.20.0.
 _OTHER_FUNCTIONS: Final = frozenset({
     "acknowledge", "add", "append", "attach", "change", "compacted", "create", "enqueue", "grant", "increment", "keep",
     "publish", "receive", "request", "revoke", "take", "transfer", "use", "watch", "watched",

@@ -450,7 +450,7 @@ MUTANTS: Final[dict[str, tuple[Mutant, MutantSpec]]] = {
     ),
     "half-a-transaction": (partial_transaction, MutantSpec(("bank",), ("kill",))),
     "drifting-pages": (pages_at_different_revisions, MutantSpec(("bank",), ("kill",))),
-    "forgetful-watches": (watch_events_dropped, MutantSpec(("watch",), ("kill",))),
+    "forgetful-watches": (watch_events_dropped, MutantSpec(("model",), ("kill",))),
     "unsliced": (long_work_not_sliced, MutantSpec(("register",), ("overload",))),
     "guard-ignored": (guard_ignored, MutantSpec(("lock",), ("kill",))),
     "short-leases": (short_leases, MutantSpec(("lease",), ("kill",))),

@@ -42,7 +42,7 @@ from kvstore.model.settings import TOMBSTONES_MAX
 SPARES: Final = ("n8", "n9")
 _OPERATIONS: Final = 45
 _SMALL_DISKS_CHANCE: Final = 0.04
-_MODEL_CHANCE: Final = 0.45
+_MODEL_CHANCE: Final = 0.5
 
 
 def make_schedule(seed: int, *, members: bool = False, operations: int = _OPERATIONS) -> Schedule:
@@ -165,8 +165,11 @@ def _with_random_requests(plan: Schedule) -> Schedule:
 
 
 def _with_model(plan: Schedule) -> Schedule:
-    """The model must know every write to its keys, and cannot follow a log that loses entries."""
-    fits = not plan.has_random_requests and not plan.has_fault(*DISK_COPIES)
+    """The model must know every write to its keys, and cannot follow a log that loses entries.
+
+    The Redis workload `limits` lowers bounds of the API, which the model takes from the manual.
+    """
+    fits = not plan.has_random_requests and not plan.has_fault(*DISK_COPIES) and "limits" not in plan.redis
     return plan._replace(model=fits and plan.random("model").random() < _MODEL_CHANCE)
 
 
@@ -176,8 +179,6 @@ def _with_knobs(plan: Schedule) -> Schedule:
     if forgetful_knobs and "linearizable" in plan.redis:
         knobs = {name: value for name, value in knobs.items() if name not in forgetful_knobs}
         plan = plan.excluding(Excuse.FORGOTTEN_DELETE)
-    if plan.model:
-        knobs.pop("ENTRY_BYTES_MAX", None)  # a request that the API takes would no longer fit into an entry
     if TOMBSTONES_MAX in knobs:
         plan = with_churn(plan)
     return plan._replace(knobs=knobs)

@@ -29,6 +29,7 @@ _RESPONSE_GRACE_S: Final = 0.5  # after the request's own timeout, for the node'
 _ATTEMPTS_MAX: Final = 3
 _REPEATED_WITHIN_S: Final = 30.0  # a name is remembered for ten minutes
 _NAMED_WRITES_KEPT: Final = 500
+_SESSION_ANSWERS_KEPT: Final = 8
 _AIM_S_MAX: Final = 0.4
 _AIM_OFFSETS_S: Final = (-0.3, -0.02, -0.005, 0.0, 0.005, 0.02)
 _SHORT_TTL_S_MAX: Final = 5.0
@@ -52,10 +53,10 @@ class Environment(NamedTuple):
 
 @dataclass(slots=True)
 class _Session:
-    """A client's session. `floor` is the sequence of its last write, which it may still repeat."""
+    """A client's session. `sequence` is that of its last write."""
 
     id: int = 0
-    floor: int = 0
+    sequence: int = 0
 
 
 @dataclass(slots=True)
@@ -198,10 +199,11 @@ class Clients:
         session = client.session
         if not session.id and self._rng.random() < 0.1:
             session.id = await self._open_session(client.node)
-            session.floor = 0
+            session.sequence = 0
         if session.id and self._rng.random() < 0.5:
-            session.floor += 1
-            request["name"] = {"KV-Session": f"{session.id}/{session.floor}/{session.floor}"}
+            session.sequence += 1
+            floor = max(session.sequence - _SESSION_ANSWERS_KEPT, 1)
+            request["name"] = {"KV-Session": f"{session.id}/{session.sequence}/{floor}"}
         else:
             request["name"] = self._idempotency_key(request)
 

@@ -1,7 +1,8 @@
 """Draws random requests, in the format of `kvjepsen.checking.replay.model`.
 
 Rare combinations must be common. So the keys are few, and conditions come from records that were seen, fresh or stale.
-*Busy* keys change all the time. *Quiet* keys are left alone until they expire, or are about to.
+*Busy* keys change all the time. *Quiet* keys are left alone until they expire, or are about to. *Abandoned* keys are
+hardly ever written again, so a time to live that a restart or a snapshot has lost still shows at the end.
 """
 
 import itertools
@@ -18,7 +19,8 @@ _BUSY_KEYS: Final = ("a", "a\0", "a/1", "a/2", "ab", "b", "b\xff", "b\xff\xff", 
 _BUSY_PREFIXES: Final = ("a", "a/", "a/1", "b", "b\xff", "c")
 _QUIET_KEYS: Final = tuple(f"t/{number}" for number in range(8))
 _COUNTER_KEY: Final = "n"
-_END: Final = "u"  # after all keys
+_END: Final = "u"  # after all of these
+_ABANDONED_KEYS: Final = tuple(f"z/{number}" for number in range(200))  # few enough for one page of a range
 
 _COMMON_VALUES: Final = ("", "same")  # a put of an equal value is a change too
 _RECENT_REVISIONS: Final = 200
@@ -56,6 +58,7 @@ class Generator:
         self._busy_keys = [prefix + key for key in _BUSY_KEYS]
         self._quiet_keys = [prefix + key for key in _QUIET_KEYS]
         self._next_quiet_key = itertools.cycle(self._quiet_keys)
+        self._next_abandoned_key = itertools.cycle([prefix + key for key in _ABANDONED_KEYS])
         self._rows: defaultdict[str, deque[Row]] = defaultdict(lambda: deque(maxlen=2))
         self._revisions: deque[int] = deque(maxlen=_RECENT_REVISIONS)
 
@@ -97,7 +100,8 @@ class Generator:
             self._range: 12,
             self._delete_range: 3,
             self._increment: 4,
-            self._expiring_put: 8,
+            self._expiring_put: 6,
+            self._abandoned_put: 2,
             self._grant: 3,
             lambda: self._lease_call(self._lease(self._any_key())): 9,
             lambda: self._get(self._any_key()): 3,
@@ -133,11 +137,17 @@ class Generator:
         value = self._value(unique="ttl_s" in lifetime)
         return self.new("put", key=key, value=value, **lifetime, **{"if": condition})
 
+    def _lifetime(self) -> Request:
+        return {"lease": self.leases[-1]} if self.leases and self._chance(0.5) else {"ttl_s": self._ttl_s()}
+
+    def _abandoned_put(self) -> Request:
+        value = f"v{next(self._numbers)}"
+        return self.new("put", key=next(self._next_abandoned_key), value=value, **self._lifetime())
+
     def _expiring_put(self) -> Request:
-        lifetime = self._rng.choice(({"ttl_s": self._ttl_s()}, {"lease": self.leases[-1] if self.leases else None}))
         condition = self._rng.choice((None, None, "absent"))
         value = self._value(unique=True)
-        return self.new("put", key=next(self._next_quiet_key), value=value, **lifetime, **{"if": condition})
+        return self.new("put", key=next(self._next_quiet_key), value=value, **self._lifetime(), **{"if": condition})
 
     def _delete(self, key: str) -> Request:
         return self.new("delete", key=key, **{"if": self._rng.choice((None, None, "exists", self._mod_revision(key)))})
@@ -164,8 +174,7 @@ class Generator:
         return self.new("range", **span, revision=revision, keys_only=self._chance(0.25), **self._page_options())
 
     def _delete_range(self) -> Request:
-        span = {"prefix": self.prefix} if self._chance(0.05) else self._span()
-        return self.new("delete_range", **span, dry_run=self._chance(0.2))
+        return self.new("delete_range", **self._span(), dry_run=self._chance(0.2))
 
     def _increment(self) -> Request:
         """The compare-and-swap with which the Python client counts. The value ends in the number of the request."""

@@ -20,7 +20,7 @@ from kvstore.client.transport import AttemptFailed, Reply, Stream
 
 _REVISIONS_PER_WATCH_MAX: Final = 500  # keeps a line of the history short
 _SILENCE_S_MAX: Final = 12.0  # a node reports progress every 5 s
-_VISIT_S_MAX: Final = 1.5
+_VISITS_S: Final = (0.1, 0.1, 0.3, 0.3, 1.0, 1.0, 7.0)  # the longest outlasts a fault, and sees a report of progress
 
 
 @dataclass(slots=True)
@@ -125,7 +125,7 @@ async def visit(clients: Clients, name: str, rng: random.Random) -> None:
         client = Client(name, clients.any_node())
         watch = clients.generator.draw_watch()
         with _recording(clients, client, watch) as delivery, suppress(TimeoutError):
-            async with asyncio.timeout(rng.uniform(0, _VISIT_S_MAX)):
+            async with asyncio.timeout(rng.choice(_VISITS_S)):
                 await watch_over_http(client, watch, delivery)
         await asyncio.sleep(RETRY_PAUSE_S)
 

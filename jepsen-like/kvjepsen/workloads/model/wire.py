@@ -240,7 +240,8 @@ def key_of(record: Mapping[str, Any]) -> str:
 
 def _decode_problem(request: Request, problem: dict[str, Any], headers: Mapping[str, str]) -> Answer:
     code = problem["code"]
-    if code in _JUDGED_ERRORS:
+    oldest_revision = problem.get("revision", 0) if code == "compacted" else 0
+    if code in _JUDGED_ERRORS or 0 < oldest_revision <= request.get("revision", 0):  # it refuses what it has kept
         response = {"error": code}
         if code == "precondition_failed" and request["call"] != "get":
             response["mod_revision"] = problem.get("revision")
@@ -250,7 +251,7 @@ def _decode_problem(request: Request, problem: dict[str, Any], headers: Mapping[
     if problem["outcome"] == "committed":
         return Answer("ok", {"error": code, "value": None})
     answer = no_response(request, code, is_sent=problem["outcome"] != "not_applied")
-    return answer._replace(oldest_revision=problem.get("revision", 0) if code == "compacted" else 0)
+    return answer._replace(oldest_revision=oldest_revision)
 
 
 def _decode_get(request: Request, reply: Reply) -> Answer:
