@@ -5,7 +5,7 @@
     estimates   statistics of measurements
     percentages how probabilities are printed
 
-All functions are pure, and raise ValueError for an argument outside its range. docs/internals/availability.md derives
+All functions are pure, and raise ValueError for an argument outside its range. docs/concepts/availability.md derives
 the formulas. This package imports only `kvstore.limits`.
 """
 

@@ -25,7 +25,7 @@ from kvstore.util.tuples import new_tuple
 
 
 class Level(StrEnum):
-    """How much durability a write waits for, or how fresh a read must be (docs/internals/consistency.md).
+    """How much durability a write waits for, or how fresh a read must be (docs/concepts/levels.md).
 
     A name is recognized in any letter case:
 

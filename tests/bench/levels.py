@@ -1,6 +1,6 @@
 """Measures each consistency level at several distances between the nodes: one client's latency, and the rate of 64.
 
-    python -m tests.bench.levels [--page docs/internals/consistency.md]
+    python -m tests.bench.levels [--page docs/concepts/level-one.md]
 
 Three nodes run on this machine. For the distance, a second cluster has proxies that delay the data between its nodes.
 Clients are next to their node; the 64 need wrk. tests/sim/levels/test_level_costs.py checks the round trips and syncs.

@@ -17,7 +17,7 @@ import pytest
 from tests.support.commands import environment
 from tests.support.pages import ROOT, blocks
 
-PAGES = ["docs/internals/availability.md", "docs/internals/harness.md"]
+PAGES = ["docs/concepts/availability.md", "docs/internals/harness.md"]
 
 
 class Example(NamedTuple):

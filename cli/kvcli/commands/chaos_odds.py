@@ -117,8 +117,8 @@ def odds(
     simulate: bool, out: Path | None, combinations: int | None, zones: list[tuple[int, ...]], zone_p: Decimal | None,
     mutant: str | None,
 ) -> int:  # fmt: skip
-    """Fail nodes of temporary clusters, and compare what each level serves with the availability formulas. See
-    docs/internals/harness.md in the repository.
+    """Fail nodes of temporary clusters, and compare what each level serves with the formulas. See
+    docs/concepts/odds-check.md in the repository.
 
     Exit code 0 if the exact formulas are confirmed, 1 if any trial refutes them, 5 if a set-up failed or the time limit
     left trials undone.

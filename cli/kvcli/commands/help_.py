@@ -43,7 +43,7 @@ def _settings(_root: click.Context, formatter: click.HelpFormatter) -> None:
 
 def _levels(_root: click.Context, formatter: click.HelpFormatter) -> None:
     formatter.write_text(
-        "What a write waits for, and what a read may miss. See docs/internals/consistency.md in the repository."
+        "What a write waits for, and what a read may miss. See docs/concepts/levels.md in the repository."
     )
     with formatter.section("Writes"):
         formatter.write_dl(

@@ -98,7 +98,7 @@ def odds(
 
     ONE, QUORUM and ALL are the availability of each level for a client that tries every node, and DOWN/YEAR its
     downtime. The DOCUMENTED FORMULA is the probability that no majority fails. Raft needs a majority
-    that is alive, so for even n that formula is too high. See docs/internals/availability.md in the repository.
+    that is alive, so for even n that formula is too high. See docs/concepts/availability.md in the repository.
 
     With --zones, each zone also fails as a whole, independently of other zones and of single nodes.
 

@@ -13,13 +13,13 @@ from contextlib import contextmanager
 from enum import Enum, unique
 from typing import Final
 
-NOT_PROMISED: Final = "internals/consistency.md#what-is-not-promised"
-_HANDOFF: Final = "internals/consistency.md#level-one-is-hinted-handoff"
-_ORDER: Final = "internals/consistency.md#the-order-of-one-client"
-_REPEATS: Final = "internals/consistency.md#repeating-a-write"
-_ONE: Final = "internals/consistency.md#exceptions-at-level-one"
-_CLOCKS: Final = "internals/consistency.md#clocks"
-_STALLS: Final = "internals/consistency.md#slow-links-and-stalls"
+NOT_PROMISED: Final = "concepts/levels.md#what-is-not-promised"
+_RECEIPTS: Final = "concepts/level-one.md#receipts"
+_ORDER: Final = "concepts/level-one.md#the-order-of-one-client"
+_REPEATS: Final = "concepts/levels.md#repeating-a-write"
+_ONE: Final = "concepts/level-one.md#exceptions"
+_CLOCKS: Final = "concepts/clocks-and-stalls.md#clocks"
+_STALLS: Final = "concepts/clocks-and-stalls.md#slow-links-and-stalls"
 _LEVELS: Final = "operations/upgrades.md#feature-levels"
 _HOLD: Final = "operations/upgrades.md#keep-the-way-back-open"
 _MOVES: Final = "operations/repair.md#move-a-node-to-another-address"
@@ -42,7 +42,7 @@ class Excuse(Enum):
     LOST_DISK = "write at one lost with its disk", "is lost with its node's disk until it is handed off", _ONE
     NO_TOMBSTONE = "write at one after a forgotten delete", "follow a deletion that is no longer remembered", _ONE
     EXPIRED_NAME = "named write repeated after its window", "takes effect once within ten minutes", _REPEATS
-    EXPIRED_RECEIPT = "receipt expired", "its result is no longer kept", _HANDOFF
+    EXPIRED_RECEIPT = "receipt expired", "its result is no longer kept", _RECEIPTS
     WRONG_CLOCKS = "writes reordered by wrong clocks", "beyond the allowed drift can reverse the order", _ONE
     STEP_BACK = "lower stamp after a clock step", "stamps that now lie in the future count as written at", _CLOCKS
     LATE_COPY = "writes reordered by an abandoned copy", "abandoned copy can undo the writes in between", _ONE
@@ -61,7 +61,7 @@ class Excuse(Enum):
     SECOND_CLUSTER = "empty restart of a founder left out", "they found a second cluster"
     LATE_FOUNDER = "gray fault left out until a late founder can vote", "cannot vote until a leader has registered it"
     SINGLE_MOVE = "move delayed until other changes end", "Move the next node once `kv member list` shows", _MOVES
-    UNNOTICED_REMOVAL = "removed node could reach no member", "until it reaches a member that knows"
+    UNNOTICED_REMOVAL = "removed node could reach no member", "until it reaches a member that knows", _ONE
     FAILED_REMOVAL = "level one left out after a failed removal", "the member resumes after 30 s", _REMOVAL
 
     # Feature levels

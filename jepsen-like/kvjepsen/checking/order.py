@@ -1,4 +1,4 @@
-"""Checker for the order of one client's requests at mixed levels (docs/internals/consistency.md).
+"""Checker for the order of one client's requests at mixed levels (docs/concepts/level-one.md).
 
 Each key belongs to one client, which sends one request at a time. So the key must behave like a plain variable, for as
 long as the promise applies. Reads at ONE promise nothing, and are ignored.

@@ -1,4 +1,4 @@
-"""The rules by which a trial judges the requests of kinds.py: the tables "Writes" and "Reads" of consistency.md.
+"""How a trial judges the requests of kinds.py: by the tables "Writes" and "Reads" of docs/concepts/levels.md.
 
 A probe is one kind of request, at one level, for one node. The trial knows which nodes are alive, so it never relies on
 what a response says about its copies.

@@ -67,7 +67,7 @@ def _answer_row(cell: dict[str, Any], evidence: dict[str, Any]) -> list[str]:
 
 
 def _survivable_loss(level: str, n: int) -> str:
-    """The disks that an acknowledged write can do without, as consistency.md promises."""
+    """The disks that an acknowledged write can do without, as docs/concepts/levels.md promises."""
     if level == "one" and n > 1:
         return "others' disks"  # any but that of the node which acknowledged it
     disks = n - 1 if level == "all" else (n - 1) // 2

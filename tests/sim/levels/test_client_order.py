@@ -154,7 +154,7 @@ READS = (
 
 
 def is_promised(first_level, second, second_level, same_node):
-    """The table of reads in docs/internals/consistency.md. A write at level one has no result to compare."""
+    """The table of reads in docs/concepts/levels.md. A write at level one has no result to compare."""
     if second_level != "one":
         return True
     return second in READS and (first_level == "all" or (first_level == "one" and same_node))

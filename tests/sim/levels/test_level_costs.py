@@ -1,4 +1,4 @@
-"""The round trips and syncs for which a request of each level waits, as docs/internals/consistency.md lists them."""
+"""The round trips and syncs for which a request of each level waits, as docs/concepts/levels.md lists them."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Directed schedules for the guarantees of ONE, QUORUM and ALL, and of clocks (docs/internals/consistency.md)."""
+"""Directed schedules for the guarantees of ONE, QUORUM and ALL, and of clocks (docs/concepts/levels.md)."""
 
 import asyncio
 from contextlib import nullcontext

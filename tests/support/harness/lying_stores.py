@@ -1,4 +1,4 @@
-"""Stores that each break one promise of consistency.md, for the tests of the rules of an availability trial.
+"""Stores that each break one promise of docs/concepts/levels.md, for the tests of the rules of an availability trial.
 
 Each function returns a context in which simulated nodes have that bug.
 """

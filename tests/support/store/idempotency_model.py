@@ -1,6 +1,6 @@
 """A model of exactly-once application: sessions, idempotency keys, and hints (writes at level ONE) of several nodes.
 
-It was written from the prose: docs/internals/consistency.md, and the heads of the files in kvstore/state. Its limits
+It was written from the prose: docs/concepts/levels.md, and the heads of the files in kvstore/state. Its limits
 are small, so that a test meets each of them again and again.
 """
 

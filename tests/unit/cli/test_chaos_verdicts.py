@@ -21,9 +21,7 @@ def test_summary_of_a_simulation_counts_the_excuses(monkeypatch):
     result = Result(seed=0, problem=None, trace_hash="", simulated_s=1.0, excuses={"lost_disk": 3})
     monkeypatch.setattr("kvjepsen.simulator.running.campaigns.simulate", Mock(return_value=result))
     _, shown = kv("chaos", "simulate", "--seeds", "2")
-    assert " ".join(shown.split()).endswith(
-        "docs/internals/consistency.md#exceptions-at-level-one 6 write at one lost with its disk"
-    )
+    assert " ".join(shown.split()).endswith("docs/concepts/level-one.md#exceptions 6 write at one lost with its disk")
 
     _, shown = kv("chaos", "simulate", "--seeds", "2", "-o", "json")
     assert json.loads(shown)["excuses"] == {"lost_disk": 6}
@@ -39,7 +37,7 @@ def test_summary_lists_limits_apart_from_skipped_checks(monkeypatch):
     assert limits.startswith("documented limits that were met")
     assert limits.endswith("auth.md#when-a-change-takes-effect 3 revoked role used at level one on a lagging node")
     assert skips.startswith("checks that were skipped")
-    assert skips.endswith("docs/internals/consistency.md#what-is-not-promised 8 checks left out because of a disk copy")
+    assert skips.endswith("docs/concepts/levels.md#what-is-not-promised 8 checks left out because of a disk copy")
 
 
 def test_every_excuse_fits_a_terminal(capsys):

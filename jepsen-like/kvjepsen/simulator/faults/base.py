@@ -61,7 +61,7 @@ class SharedFaultState:
         cluster.resume(name)
 
         # Do not restart a node while its copy runs: both would vote under one name, and nothing can then prevent two
-        # leaders in one term (docs/internals/consistency.md).
+        # leaders in one term (docs/concepts/levels.md).
         if name in self.started and name not in cluster.twins and name not in cluster.processes:
             cluster.start(name)
             self._on_start(name)

@@ -90,7 +90,7 @@ class OldCopy(_CopyFault):
         """Restore the node's data directory from the oldest copy that has its current term and vote.
 
         Restoring a copy from before that vote would let the node vote twice, and so allow two leaders in one term
-        (docs/internals/consistency.md).
+        (docs/concepts/levels.md).
         """
         (name,) = fault.nodes
         cluster = self.cluster

@@ -30,7 +30,7 @@ def wiped_voter(scene: Scene) -> None:
     scene.require(len(scene.voters) >= 3)
     cluster = scene.cluster
     wiped = scene.followers[0]
-    # In any other cluster, the flags of a founder may found a second one (docs/internals/consistency.md).
+    # In any other cluster, the flags of a founder may found a second one (docs/concepts/levels.md).
     has_founders = scene.voters == cluster.first_names and not cluster.wiped and not cluster.invariants.restored_index
     _start_empty(scene, wiped, as_founder=has_founders and scene.rng.random() < 0.5)
     scene.wait_until(lambda: cluster.node(wiped), poll_s=0.001)

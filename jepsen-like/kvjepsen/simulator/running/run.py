@@ -74,7 +74,7 @@ class NotRecovered(AssertionError):
 
 
 class EndedEarly(Exception):
-    """The run cannot continue: a copied data directory has voided the guarantees (docs/internals/consistency.md)."""
+    """The run cannot continue: a copied data directory has voided the guarantees (docs/concepts/levels.md)."""
 
 
 @dataclass(slots=True)

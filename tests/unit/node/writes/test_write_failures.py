@@ -9,7 +9,7 @@ from kvstore.errors import DeadlineExceeded, InternalError, Unavailable
 from kvstore.write_failures import FAILURES, WriteFailure
 from tests.support.commands import ROOT
 
-PAGE = ROOT / "docs/internals/consistency.md"
+PAGE = ROOT / "docs/concepts/levels.md"
 
 
 def test_consistency_page_has_one_row_for_each_response() -> None:
