@@ -7,7 +7,7 @@ import pytest
 
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.records import History, Recorder
-from kvjepsen.run.access import NO_CREDENTIALS
+from kvjepsen.run.access import NO_CREDENTIALS, Access
 from kvjepsen.run.attach import require_unused_keys
 from kvjepsen.run.plan import BadPlan, Plan
 from kvjepsen.workloads import WORKLOADS
@@ -16,15 +16,16 @@ from kvstore.client import AsyncClient
 from kvstore.client._http.pool import HttpTransport
 from kvstore.client.transport import NotSent
 from kvstore.errors import DeadlineExceeded, StorageFull
+from kvstore.testing.in_process import InProcessStore
 from tests.support.harness.recorded import parse_history
 
 OPERATIONS = 40
 
 
-async def run_workload(name: str, endpoint: str) -> tuple[Verdict, History]:
+async def run_workload(name: str, endpoint: str, access: Access = NO_CREDENTIALS) -> tuple[Verdict, History]:
     """Run the workload until OPERATIONS have succeeded, make its final reads, and check it."""
     sink = io.BytesIO()
-    context = WorkloadContext(Recorder(sink), {"n1": endpoint}, seed=1, stop=asyncio.Event())
+    context = WorkloadContext(Recorder(sink), {"n1": endpoint}, seed=1, stop=asyncio.Event(), access=access)
     workload = WORKLOADS[name](context, 2_000)
 
     load = asyncio.create_task(workload.run())
@@ -92,6 +93,14 @@ async def test_model_fails_if_a_node_serves_reads_but_no_watch(kv_store, monkeyp
     monkeypatch.setattr("kvjepsen.workloads.model.workload._CATCH_UP_S_MAX", 0.01)
     verdict, _ = await run_workload("model", kv_store.endpoint)
     assert verdict is Verdict.INVALID
+
+
+async def test_model_logs_in_with_a_password():
+    with InProcessStore() as store:
+        async with store.async_client() as client:
+            await client.enable_auth("a long password")
+        verdict, _ = await run_workload("model", store.endpoint, Access(user="root", password="a long password"))
+    assert verdict is Verdict.VALID
 
 
 async def test_model_ignores_the_changes_and_names_of_an_earlier_run(kv_store):

@@ -19,7 +19,6 @@ _FAULTS_OF_THE_STORE: Final = (BadRequest, InternalError)  # other errors say th
 
 async def watch_with_client(context: WorkloadContext, client: Client, watch: Request, delivery: Delivery) -> None:
     """Watch with a client that knows all nodes."""
-    delivery.begin(watch["from"] - 1)
     events = []
     try:
         async with context.access.client(list(context.nodes.values()), timeout_s=FINAL_S_MAX) as library:
@@ -28,7 +27,7 @@ async def watch_with_client(context: WorkloadContext, client: Client, watch: Req
                 async for change in changes:
                     events.append(_event(change, watch))
                     if changes.revision == change.revision:  # the last change of its revision
-                        delivery.add(change.revision, events)
+                        _add(delivery, watch, change.revision, events)
                         events = []
                         if delivery.is_full:
                             return
@@ -38,17 +37,22 @@ async def watch_with_client(context: WorkloadContext, client: Client, watch: Req
 
 async def watch_over_etcd(context: WorkloadContext, client: Client, watch: Request, delivery: Delivery) -> None:
     """Watch at the client's node."""
-    delivery.begin(watch["from"] - 1)
     try:
         async with context.access.etcd(context.etcd[client.node]) as connection:
             prefix = key_bytes(watch["prefix"])
             async for changes in etcd.watch_changes(connection, prefix, watch["from"], previous=watch["previous"]):
                 for revision, together in groupby(changes, key=lambda change: change.revision):
-                    delivery.add(revision, [_event(change, watch) for change in together])
+                    _add(delivery, watch, revision, [_event(change, watch) for change in together])
                 if delivery.is_full:
                     return
     except (KvError, LocalError) as error:
         _end(delivery, error)
+
+
+def _add(delivery: Delivery, watch: Request, revision: int, events: list[Any]) -> None:
+    if delivery.after is None:  # only a change shows that a library has connected
+        delivery.begin(watch["from"] - 1)
+    delivery.add(revision, events)
 
 
 def _end(delivery: Delivery, error: KvError | LocalError) -> None:
