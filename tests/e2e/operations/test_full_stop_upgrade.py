@@ -58,6 +58,10 @@ def assert_upgraded(topology):
         assert client.cluster().alarms == []
 
 
+def by_key(records):
+    return {record.get("key") or record["key_base64"]: record for record in records}
+
+
 def unpack_into(topology: Topology, archive_path) -> None:
     with tarfile.open(archive_path) as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11 has it only from 3.11.4 on
@@ -92,14 +96,15 @@ def test_stored_cluster_upgrades_with_its_pending_writes(tmp_path, release):
         # Times to live have run since the release, for as long as today's date says.
         expiring = recorded.get("pending_hours", {})
         values = {key: value for key, value, _ in recorded["pending"] if key not in expiring} | {"alone": "dg=="}
-        kept = [each for each in recorded["contents"]["records"] if not each["lease"] and each["key"] not in values]
+        stored = by_key(recorded["contents"]["records"])
+        kept = {key: each["mod_revision"] for key, each in stored.items() if not each["lease"] and key not in values}
         for endpoint in topology.endpoints:
             node = HttpClient(endpoint)
             for _, _, receipt in recorded["pending"]:
                 assert node("GET", f"/v1/receipts/{receipt}")["state"] == "committed"
-            records = {each["key"]: each for each in node("GET", "/v1/kv?prefix=&limit=10000")["records"]}
+            records = by_key(node("GET", "/v1/kv?prefix=&limit=10000")["records"])
             assert {key: records.get(key, {}).get("value_base64") for key in values} == values
-            assert [records[each["key"]]["mod_revision"] for each in kept] == [each["mod_revision"] for each in kept]
+            assert {key: records[key]["mod_revision"] for key in kept} == kept
     finally:
         cluster.down()
 

@@ -23,7 +23,8 @@ from kvjepsen.simulator.running.run import Result, Run
 from kvjepsen.simulator.workloads.base import FinalLog, SimWorkload
 from kvstore.model import commands
 from kvstore.model.features import FEATURE_LEVEL, FLOOR
-from kvstore.node.base.directory import Bootstrap, open_directory
+from kvstore.node.base import directory
+from kvstore.node.base.directory import Bootstrap, cluster_id_of, open_directory
 from kvstore.state.machine import Machine
 from kvstore.storage.disk import make_durable_directory, write_file_atomically
 from kvstore.testing import SimCluster, SimDisk, loop
@@ -44,12 +45,13 @@ class StoredCluster:
             open_directory(disk.copy(), DATA_DIR, Bootstrap(name, {}, ""), Random(0), segment_bytes=SIM_SEGMENT_BYTES)
             for name, disk in self.disks.items()
         ]
-        journals = [directory.journal for directory in directories]
+        journals = [each.journal for each in directories]
         furthest = max(journals, key=lambda journal: journal.commit_index)
         assert furthest.log.first_index == 1, "the checks replay the log from its beginning"
         self.committed = list(furthest.log[1 : furthest.commit_index])
+        self.cluster_id = directories[0].identity.cluster_id
         self.last_term = max(journal.term for journal in journals)
-        self.has_restart_in_snapshot = any(directory.machine.applied_term > 1 for directory in directories)
+        self.has_restart_in_snapshot = any(each.machine.applied_term > 1 for each in directories)
 
 
 def _read_disks(archive_path: Path) -> dict[str, SimDisk]:
@@ -147,9 +149,15 @@ class StoredRun(Run):
         with (
             mock.patch.object(loop, "EPOCH_MS", now_ms),
             mock.patch.object(nodes, "EPOCH_MS", now_ms),
+            mock.patch.object(directory, "cluster_id_of", self._cluster_id_of),
             super()._environment(),
         ):
             yield
+
+    def _cluster_id_of(self, bootstrap: Bootstrap, rng: Random) -> str:
+        """A wiped founder computes the id from the founders' addresses, which were others when the data was stored."""
+        is_founder = len(bootstrap.members) > 1 and bootstrap.members.keys() == self._stored.disks.keys()
+        return self._stored.cluster_id if is_founder else cluster_id_of(bootstrap, rng)
 
     def _unexpired(self) -> list[int | bytes]:
         """Leave out the stored times to live, which last for hours or months."""
