@@ -34,6 +34,8 @@ class FeatureLevelProber(Prober):
 
     async def _write(self, host: str) -> None:
         written = await self.try_call(host, lambda node: node.write(NEWEST_OPERATION, timeout_s=SHORT_TIMEOUT_S))
-        if written and not self._is_rise_appended:
+        # A leader that loses power within its step reports no entry, but may have sent it.
+        has_risen = self._is_rise_appended or any(node.machine.feature_level >= LEVEL for node in self.nodes().values())
+        if written and not has_risen:
             raise Violation(f"an operation of a held feature level was applied: at {host}")
         self.checked += 1
