@@ -10,7 +10,8 @@ Besides `n`, its number, and `call`, a request has these members, unless they ar
     get            key, revision, min_revision, raw, if_match, if_none_match
     range          a span, revision, limit, reverse, keys_only, count_only, after (the last key of the page before)
     grant          ttl_s
-    keepalive, revoke, lease (a read of it)   lease
+    keepalive      lease, among (a list of leases with it, to renew in one request)
+    revoke, lease  lease. The latter reads it
 
 A request with `refusal` must get that error, whatever the state.
 """
@@ -173,7 +174,7 @@ class _Transaction:
     def _holds(self, key: str, target: str, relation: str, operand: Any) -> bool:
         row = self._state.get(key)
         if target == "exists":
-            actual = row is not None
+            actual: Any = row is not None
         elif row is not None:
             actual = row[FIELDS.index(target)]
         elif target == "value":

@@ -47,5 +47,5 @@ def check_watch(watch: Operation, timeline: Timeline, real_time: RealTime, findi
 def _events_at(revision: int, request: Request, timeline: Timeline) -> list[Any]:
     changes = timeline.changes.get(revision, {})
     before = timeline.state_at(revision - 1)
-    events = [[key, revision, changes[key]] for key in sorted(changes) if covers(request, key)]
+    events: list[list[Any]] = [[key, revision, changes[key]] for key in sorted(changes) if covers(request, key)]
     return [[*event, before.get(event[0])] for event in events] if request.get("previous") else events

@@ -262,8 +262,8 @@ class Clients:
 
     def _complete(self, invocation: Line, answer: Answer) -> None:
         recorder = self.environment.recorder
-        record = {"ok": recorder.ok, "fail": recorder.fail, "info": recorder.info}[answer.outcome]
-        record(invocation, **answer.fields)
+        record: dict[str, Callable[..., Line]] = {"ok": recorder.ok, "fail": recorder.fail, "info": recorder.info}
+        record[answer.outcome](invocation, **answer.fields)
 
         # A fault may cause a refusal, but does not cause an unmet condition, nor a read before the history.
         is_expected = answer.response is not None or answer.fields["error"] == "compacted"

@@ -196,7 +196,10 @@ class Generator:
         if not lease:
             return self._grant()
         (call,) = self._rng.choices(("keepalive", "lease", "revoke"), (4, 3, 2))
-        return self.new(call, lease=lease, in_list=call == "keepalive" and self._chance(0.3))
+        if call == "keepalive" and self._chance(0.3):
+            others = self._rng.sample(self.leases, min(len(self.leases), 2))
+            return self.new(call, lease=lease, among=sorted({lease, *others}))
+        return self.new(call, lease=lease)
 
     # -- transactions
 

@@ -15,6 +15,7 @@ from kvstore.client.transport import Reply
 
 _JSON: Final = "application/json"
 _KEY_MEMBERS: Final = ("key", "prefix", "start", "end")
+_PLAIN_RESULTS: Final = ("version", "deleted", "count", "more", "succeeded")
 _RANGE_OPTIONS: Final = ("revision", "limit", "reverse", "keys_only", "count_only", "cursor")
 
 # These errors are responses that the model must predict. It predicts the last three only for requests that earn them.
@@ -160,8 +161,8 @@ def _read_headers(request: Request) -> dict[str, str]:
 def _lease_route(request: Request) -> tuple[str, str, bytes | None]:
     if request["call"] == "grant":
         return "POST", "/v1/leases", json.dumps({"ttl_seconds": request["ttl_s"]}).encode()
-    if request.get("in_list"):
-        return "POST", "/v1/leases/keepalive", json.dumps({"ids": [request["lease"]]}).encode()
+    if "among" in request:
+        return "POST", "/v1/leases/keepalive", json.dumps({"ids": request["among"]}).encode()
 
     path = f"/v1/leases/{request['lease']}"
     if request["call"] == "keepalive":
@@ -264,7 +265,7 @@ def _decode_get(request: Request, reply: Reply) -> Answer:
 
 
 def _decode_document(request: Request, document: dict[str, Any]) -> Answer:
-    if document.get("gone"):
+    if request.get("lease") in document.get("gone", ()):
         return Answer("fail", {"error": model.LEASE_GONE["error"], "value": model.LEASE_GONE})
 
     match request["call"]:
@@ -275,8 +276,8 @@ def _decode_document(request: Request, document: dict[str, Any]) -> Answer:
         case "grant":
             response = {"lease": document["id"], "ttl_s": document["ttl_seconds"]}
         case "keepalive":
-            (renewed,) = document.get("leases", [document])
-            response = {"ttl_s": renewed["ttl_seconds"]}
+            ttls_s = {renewed["id"]: renewed["ttl_seconds"] for renewed in document.get("leases", [document])}
+            response = {"ttl_s": ttls_s.get(request["lease"])}
         case "lease":
             times = {"ttl_s": document["ttl_seconds"], "remaining_s": document["remaining_seconds"]}
             response = {"keys": sorted(map(key_of, document["keys"])), **times}
@@ -289,7 +290,7 @@ def _decode_document(request: Request, document: dict[str, Any]) -> Answer:
 
 def _result(document: dict[str, Any]) -> Response:
     """The model's form of the result of a write, a range, or a step of a transaction."""
-    result = {name: document[name] for name in ("version", "deleted", "count", "more", "succeeded") if name in document}
+    result: Response = {name: document[name] for name in _PLAIN_RESULTS if name in document}
     if "record" in document:
         result["record"] = row_of(document["record"])
     if "records" in document:
