@@ -123,10 +123,11 @@ def test_write_must_not_take_a_revision_that_was_known(story):
     assert story.kinds() == {"stale"}
 
 
-def test_read_of_a_revision_that_was_not_reached_is_wrong(story):
-    story.send("get", shown(row("1", 11)), 50, key="a", revision=50)
+@pytest.mark.parametrize(("revision", "kinds"), [(20, set()), (21, {"wrong response"})])
+def test_read_of_a_revision_that_was_not_reached_is_wrong(story, revision, kinds):
+    story.send("get", shown(row("1", 11)), revision, key="a", revision=revision)
     story.send("get", ABSENT, 20, key="none")
-    assert story.kinds() == {"wrong response"}
+    assert story.kinds() == kinds
 
 
 @pytest.mark.parametrize(("mod_revision", "kinds"), [(11, set()), (0, {"wrong response"}), (12, {"wrong response"})])
@@ -336,3 +337,28 @@ def test_lease_reports_its_times(story, ttl_s, remaining_s, kinds):
 def test_short_lease_must_end(story):
     story.send("lease", {"keys": [], "ttl_s": 1.0, "remaining_s": 0.0}, lease=7, refusal="lease_not_found")
     assert story.kinds() == {"never expired"}
+
+
+def test_revoked_lease_takes_no_key(story):
+    story.grant(7)
+    story.send("revoke", {"deleted": 0}, lease=7)
+    story.put("b", "2", 12, lease=7)
+    assert story.kinds() == {"lease returned"}
+
+
+@pytest.mark.parametrize(("has_delete", "kinds"), [(True, set()), (False, {"wrong response"})])
+def test_overdue_lease_may_be_alive_if_a_request_can_have_deleted_its_key(story, has_delete, kinds):
+    story.grant(7)
+    story.put("b", "2", 12, lease=7)
+    story.now_s += 2
+    if has_delete:
+        story.send("delete", outcome="info", key="b")
+    story.change(13, b=None)
+    story.send("lease", {"keys": [], "ttl_s": 1.0, "remaining_s": 0.0}, lease=7)
+    assert story.kinds() == kinds
+
+
+def test_lease_from_a_gap_may_end_at_any_time(story):
+    story.list_keys(30, b=row("2", 20, lease=7))
+    story.watch(30, 99, [[31, 10**7, [["b", 31, None]]]], prefix="", everything=True, **{"from": 31})
+    assert story.kinds(until=15) == set()
