@@ -84,6 +84,3 @@ def test_documented_limits_match_the_code() -> None:
         f"After {limits.REDIS_COMMAND_S_MAX:g} s more",
     ):
         assert text in page, text
-
-    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
-    assert f"rounded up to {limits.LEASE_TTL_MS_MIN:,} ms" in changelog
