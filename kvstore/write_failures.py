@@ -1,6 +1,6 @@
 """Every way in which a write can go unacknowledged, with the outcome to report and the reason for it.
 
-`python -m kvstore.write_failures` prints them. docs/concepts/levels.md has one row for each response.
+`python -m kvstore.write_failures` prints them. docs/reference/http-api.md has a row for each response.
 """
 
 from typing import Any, Final, NamedTuple

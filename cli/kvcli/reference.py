@@ -12,12 +12,13 @@ from kvcli.catalog import COMMANDS
 from kvcli.exit_codes import MEANINGS
 from kvcli.help.examples import EXAMPLES
 from kvcli.help.pages import CONTEXT, Group, common_options, own_options
-from kvcli.help.shapes import ELSEWHERE, SHAPES, WITHOUT
+from kvcli.help.shapes import ELSEWHERE, SHAPES, SHARED_FIELDS, WITHOUT
 from kvcli.main import cli
 
 _COLUMNS: Final = 140
 _REPEATED_WORDS_MAX: Final = 8  # a repetition up to this length is easier to read than a link
-_OBVIOUS_USAGES: Final = ("[OPTIONS]", "[OPTIONS] COMMAND [ARGS]...")  # these would only repeat the heading
+_OBVIOUS_USAGES: Final = ("", " COMMAND [ARGS]...")  # these would only repeat the heading
+_ONLY_WORDS: Final = re.compile(r"kv( \w[\w-]*)+")  # an example without options, paths or a comment
 
 _Option = tuple[str, str]
 """How an option is written, and its description."""
@@ -26,8 +27,7 @@ _HEAD: Final = """# The command line
 
 <!-- Made by `make generate` from the commands themselves; do not edit. -->
 
-`kv --help` lists the commands, and `kv help put` (or `kv put --help`) explains one. `kv help` also has topics:
-options, exit codes, settings, levels, output. A mistyped word gets suggestions.
+`kv help` lists the commands and topics, and `kv help put` explains one.
 
 Every SECONDS also takes units: `500ms`, `90s`, `5m`, `1h30m`, `7d`. A prefix is written `--prefix P` or `P --prefix`;
 `kv export` and `kv import`, whose argument is a file, take only the first form.
@@ -44,29 +44,12 @@ kv: 2 of 3 voters cannot be reached (n2, n3); 2 are needed. Nothing was applied.
 ```
 """
 
-_COMPLETION: Final = """## Completion
-
-`kv completion bash`, `zsh` or `fish` prints a script that makes the shell complete commands, options, levels,
-files, and keys, members, leases, users and roles of the running cluster. To have it in every new shell, add the
-line to the file:
-
-| shell | line | file |
-|---|---|---|
-| bash (4.4 or newer) | `eval "$(kv completion bash)"` | `~/.bashrc` |
-| zsh | `eval "$(kv completion zsh)"` | `~/.zshrc` |
-| fish | `kv completion fish > ~/.config/fish/completions/kv.fish`, once | none |
-
-Completion queries the cluster at level one for at most a second, with the options on the line and the variables
-`KV_ENDPOINTS`, `KV_TOKEN` and so on. It never prompts for a password and never prints errors.
-"""
-
 _JSON: Final = """## What programs may rely on
 
 - The exit codes above.
 - With `-o json`: one document on one line of standard output, UTF-8, for each thing that is printed. `kv watch`,
   `kv elect --listen`, `kv lease keep-alive`, `kv top` and `kv status --watch` print one for each event or frame.
-- The fields below keep their meaning until the next major version. New fields may be added, so ignore unknown
-  ones. Their order is not significant. Unknown or missing values are `null`.
+- The fields below, in any order. Ignore new ones. Unknown or missing values are `null`.
 - A key is `key` if it is UTF-8, else `key_base64`. A record always has `value_base64`, and also `value` if the value is
   UTF-8 text. Revisions, indices and ids are whole numbers. Units stand in
   the names: `_ms`, `_seconds`, `_s`, `_hz`, `_bytes`.
@@ -99,7 +82,7 @@ def _walk(path: str, command: click.Command, ctx: click.Context) -> Iterator[tup
 def page() -> str:
     """The whole page."""
     _, _, root = next(walk())
-    parts = [_HEAD, *_common(root), *_exits(), _COMPLETION, *_shapes(), "## Commands\n"]
+    parts = [_HEAD, *_common(root), *_exits(), *_shapes(), "## Commands\n"]
 
     current_group = ""
     described_at: dict[_Option, str] = {}
@@ -135,13 +118,20 @@ def _exits() -> Iterator[str]:
 
 
 def _shapes() -> Iterator[str]:
-    documents = {path: _code(shape) for path, shape in (SHAPES | ELSEWHERE).items()}
+    documents = {path: _code(_abbreviated(shape)) for path, shape in (SHAPES | ELSEWHERE).items()}
     documents |= {path: f"none: {why}" for path, why in WITHOUT.items()}
 
     commands: dict[str, list[str]] = {}
     for path, document in documents.items():
         commands.setdefault(document, []).append(f"`kv {path}`")
     yield _JSON + "".join(f"| {', '.join(names)} | {document} |\n" for document, names in commands.items())
+    yield "".join(f"- {name} stands for `{fields}`.\n" for name, fields in SHARED_FIELDS.items())
+
+
+def _abbreviated(shape: str) -> str:
+    for name, fields in SHARED_FIELDS.items():
+        shape = shape.replace(fields, name)
+    return shape
 
 
 def _command(path: str, command: click.Command, ctx: click.Context, described_at: dict[_Option, str]) -> Iterator[str]:
@@ -151,22 +141,30 @@ def _command(path: str, command: click.Command, ctx: click.Context, described_at
 
     formatter = ctx.make_formatter()
     command.format_usage(ctx, formatter)
-    usage = " ".join(formatter.getvalue().split()).removeprefix("Usage: ")
-    examples = [f"{line}  # {comment}" if comment else line for line, comment in EXAMPLES.get(path, ())]
-    usage_lines = [] if usage.removeprefix(f"kv {path} ") in _OBVIOUS_USAGES else [f"# {usage}"]
-    yield "\n".join(["```sh", *usage_lines, *examples, "```\n"])
+    usage = " ".join(formatter.getvalue().split()).removeprefix("Usage: ").replace(" [OPTIONS]", "")
+    usage_lines = [] if usage.removeprefix(f"kv {path}") in _OBVIOUS_USAGES else [f"# {usage}"]
+    if lines := [*usage_lines, *_examples(path)]:
+        yield "\n".join(["```sh", *lines, "```\n"])
     yield _text(command.help or "")
 
     options = [(flags, text) for flags, text in own_options(command, ctx) if not flags.startswith("-h")]
     if path == "serve":
         yield "Its flags are the settings of [configuration.md](configuration.md).\n"
-    elif options:
-        yield "| option | meaning |\n|---|---|"
-        yield "\n".join(_option_rows(path, options, described_at)) + "\n"
+    else:
+        yield from _options(path, options, described_at)
 
 
-def _option_rows(path: str, options: list[_Option], described_at: dict[_Option, str]) -> Iterator[str]:
-    """The table rows for the options of a command. Those that an earlier command describes become a link to it.
+def _examples(path: str) -> list[str]:
+    """The examples of a command, without those that its subcommands repeat. Empty if they only fill in its usage."""
+    below = {line for other, examples in EXAMPLES.items() if other.startswith(f"{path} ") for line, _ in examples}
+    lines = [
+        f"{line}  # {comment}" if comment else line for line, comment in EXAMPLES.get(path, ()) if line not in below
+    ]
+    return [] if all(_ONLY_WORDS.fullmatch(line) for line in lines) else lines
+
+
+def _options(path: str, options: list[_Option], described_at: dict[_Option, str]) -> Iterator[str]:
+    """The table of a command's options. Those that an earlier command describes become a link to it.
 
     `described_at` maps each option to the first command that has it, and is updated.
     """
@@ -181,13 +179,14 @@ def _option_rows(path: str, options: list[_Option], described_at: dict[_Option, 
         if other != path and repeated_words > _REPEATED_WORDS_MAX:
             linked[other] = shared
 
-    for usage, text in options:
-        if described_at[usage, text] not in linked:
-            yield f"| {_code(usage)} | {_cell(text)} |"
+    own = [(usage, text) for usage, text in options if described_at[usage, text] not in linked]
+    if own:
+        yield "| option | meaning |\n|---|---|"
+        yield "".join(f"| {_code(usage)} | {_cell(text)} |\n" for usage, text in own)
     for other, shared in linked.items():
         long_flags = [re.findall(r"--[\w-]+", usage)[0] for usage, _ in shared]
         names = ", ".join(map(_code, long_flags))
-        yield f"| {names} | As for [kv {other}](#kv-{other.replace(' ', '-')}). |"
+        yield f"As for [kv {other}](#kv-{other.replace(' ', '-')}): {names}.\n"
 
 
 def _text(text: str) -> str:

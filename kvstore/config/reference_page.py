@@ -2,7 +2,7 @@
 
 from kvstore import limits
 from kvstore.config.loading import FILE_ENV, FILE_TABLE
-from kvstore.config.settings import SETTINGS, GrowingDefault, Setting
+from kvstore.config.settings import SETTINGS, Setting
 
 _PAGE = """\
 # Configuration
@@ -12,8 +12,7 @@ _PAGE = """\
 Every setting of `kv serve` can be given as a flag, as an environment variable, or in a TOML file under `[serve]`,
 where its key is its name. The flag wins over the variable, the variable over the file, the file over the default; an
 empty variable counts as absent, but is refused if that leaves a protection off, such as encryption, TLS, auth or
-backups. The file is named by `--config FILE` or `{file_env}`. A setting that cannot be used
-ends `kv serve` with exit code 2 and a message that says which, where it was given and what is expected.
+backups. The file is named by `--config FILE` or `{file_env}`. An invalid setting ends `kv serve` with exit code 2.
 
 Sizes may be written with `KiB`, `MiB` or `GiB`. Addresses are `HOST:PORT`, or `[::1]:PORT` for IPv6. Node names are 1
 to {name_chars} of `a-z 0-9 _ . -` with a letter or digit first. A path may begin with `~`.
@@ -28,22 +27,22 @@ a node listens on `0.0.0.0` and has its host name in `peers`; every port then ad
 
 What must fit together:
 
-- `election_ms_min` is more than three times `heartbeat_ms`, and `election_ms_max` is above `election_ms_min`.
 - `peers` gives each node an address of its own, and has at most {peers_max} other nodes.
 - The founders of a cluster have the same names in `peers`, and the same `cluster_token`. Without a token they need
   the same addresses, too, unless each has `peers_fixed` or advertises `0.0.0.0`.
 - `listen`, `listen_redis`, `listen_sentinel`, `listen_etcd` and the peer addresses are addresses of their own.
-- `tls_cert`, `tls_key` and `tls_ca` are given together or not at all. They are read again when their content changes,
-  and on SIGHUP ([TLS](../operations/tls.md)).
-- Without TLS, `listen` and all `listen_*` settings are loopback addresses unless `insecure_bind`
-  is true. With TLS, a client listener on another address needs `auth_required`, `tls_client_auth = "required"`
-  or `insecure_bind`.
+- `tls_cert`, `tls_key` and `tls_ca` are given together or not at all.
+- Addresses other than loopback need [TLS and auth](../operations/security.md), or `insecure_bind`.
 
 ## As a file
 
 ```toml
 [{table}]
-{example}
+name = "n1"
+peers = ["n2=127.0.0.1:8581", "n3=127.0.0.1:8681"]
+peers_fixed = true
+election_ms_max = 600
+data_bytes_max = "2GiB"
 ```
 
 ## For clients
@@ -88,7 +87,6 @@ def render_markdown() -> str:
         peers_max=limits.MEMBERS_MAX - 1,
         table=FILE_TABLE,
         rows="\n".join(rows),
-        example="\n".join(_example(row) for row in SETTINGS),
     )
 
 
@@ -99,13 +97,3 @@ def _default_text(row: Setting) -> str:
     if row.unit == "bytes" and isinstance(row.default, int):
         return f"`{row.default >> 20}MiB`"
     return f"`{text}`" + (f" {row.unit}" if row.unit else "")
-
-
-def _example(row: Setting) -> str:
-    if row.repeatable:
-        return f'{row.name} = ["n2=127.0.0.1:8581", "n3=127.0.0.1:8681"]'
-    if isinstance(row.default, GrowingDefault):
-        return f"# {row.name} = {row.default}"
-    if isinstance(row.default, str):
-        return f'{row.name} = "{row.default}"'
-    return f"{row.name} = {str(row.default).lower()}"

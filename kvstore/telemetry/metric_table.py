@@ -299,7 +299,7 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             _gauge_row("kv_data_bytes", "Estimated memory of the stored data.", unit="bytes"),
             _gauge_row(
                 "kv_data_uncounted_bytes",
-                "What `kv_data_bytes` omits because an old release has stored it.",
+                "What `kv_data_bytes` omits (docs/operations/upgrades.md).",
                 unit="bytes",
             ),
             _gauge_row(

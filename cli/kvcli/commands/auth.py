@@ -29,8 +29,7 @@ def enable(new_password_file: str | None, keep_password: bool) -> None:
 
     Create roles and users first (kv role, kv user): applications without one are locked out at once.
 
-    Sets the password of root, who has all permissions. Exit code 4 if root would have no password, or if a member's
-    version does not support users.
+    Sets the password of root, who has all permissions. Exit code 4 if root would have no password.
     """
     password = None if keep_password else new_password("root", new_password_file)
     report_change(run_with_client(lambda client: client.enable_auth(password)), "auth is enabled")

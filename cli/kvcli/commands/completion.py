@@ -24,8 +24,8 @@ def completion(ctx: click.Context, shell: str) -> None:
     """Print a script with which SHELL completes commands, options, levels, files, and the keys and members of the
     running cluster. Bash must be 4.4 or newer.
 
-    To install it, add the example's line to the file in its comment. Completion queries the cluster for at most a
-    second, with the options on the line and the variables (KV_ENDPOINTS, KV_TOKEN, ...), and never prints errors.
+    To install it, add the example's line to the file in its comment. Completion reads at level one for at most a
+    second, with the line's options and the variables (KV_ENDPOINTS, ...). It never prompts or prints errors.
     """
     bash.register()
     completer_class = get_completion_class(shell)

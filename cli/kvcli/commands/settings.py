@@ -52,7 +52,6 @@ def set_(name: str, value: int) -> None:
 
     A size may end in KiB, MiB or GiB. db1_bytes_max to db15_bytes_max bound a Redis database. db1_evict to db15_evict
     say what it evicts at its bound: 0 nothing, 1 keys with a time to live that are no locks, 2 any key.
-    Exit code 4 if a member's version does not support this.
     """
     result = run_with_client(lambda client: _change(client, name, value))
     if client_settings().output is Mode.JSON:

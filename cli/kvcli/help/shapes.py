@@ -24,6 +24,13 @@ _BACKUP: Final = (
     "streams}"
 )
 
+SHARED_FIELDS: Final = {
+    "RECORD": "key, value, value_base64, create_revision, mod_revision, version, lease, stamp",
+    "INSTANCE": _INSTANCE,
+    "DEPLOYMENT": _DEPLOYMENT,
+}
+"""Runs of fields that many documents have. The reference page spells each out once."""
+
 SHAPES: Final[dict[str, str]] = {
     "put": "{key, revision, version, level, required, acked, outcome, receipt}",
     "put --level one": "{key, revision, version, level, required, acked, outcome, receipt}",

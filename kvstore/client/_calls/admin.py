@@ -25,9 +25,7 @@ _BACKUP_HEADERS: Final = {"Accept": "application/octet-stream"}
 
 
 class AuthCalls(Calls):
-    """Users, roles and tokens. Each change returns the new auth revision. Raises AuthRefused, AuthNotFound, and
-    UpgradeIncomplete while a member is too old to support them.
-    """
+    """Users, roles and tokens. Each change returns the new auth revision. Raises AuthRefused and AuthNotFound."""
 
     async def auth_status(self, *, timeout_s: Duration | None = None) -> dict[str, Any]:
         """Whether auth is `enabled`, the `auth_revision`, and the caller's `user` and `roles`, as the responding node
@@ -244,9 +242,7 @@ class ClusterCalls(Calls):
         return queues
 
     async def change_setting(self, name: str, value: int, *, timeout_s: Duration | None = None) -> dict[str, Any]:
-        """Changes a replicated setting on all nodes, and returns all settings. Raises UpgradeIncomplete while a member
-        is too old to know it.
-        """
+        """Changes a replicated setting on all nodes, and returns all settings."""
         body = json.dumps({"value": value}).encode()
         path = f"/v1/settings/{quote(name, safe='')}"
         request = Request("PUT", path, "", JSON, body, write=True)

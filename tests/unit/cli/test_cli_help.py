@@ -204,12 +204,12 @@ def test_reference_page_describes_every_option_or_links_to_its_description() -> 
     for path, command, ctx in reference.walk():
         if path in ("", "serve"):
             continue
-        links = re.findall(r"(?m)^\| (.*) \| As for \[kv (.*)\]", sections[path])
+        links = re.findall(r"(?m)^As for \[kv (.*)\]\(.*\): (.*)", sections[path])
         for written, text in own_options(command, ctx):
             if written.startswith("-h"):
                 continue
             name = re.search(r"--[\w-]+", written)[0]
-            source = next((other for names, other in links if f"`{name}`" in names), path)
+            source = next((other for other, names in links if f"`{name}`" in names), path)
             assert f"| `{written}` | {text} |".replace("\\", "") in sections[source].replace("\\", ""), (path, name)
 
 

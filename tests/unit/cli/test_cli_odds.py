@@ -17,7 +17,6 @@ from kvstore.availability.percentages import percent
 from kvstore.util.durations import duration
 from kvstore.util.install_hints import install_command
 from tests.support.cli.golden_output import check_golden
-from tests.support.commands import ROOT
 from tests.support.harness.exact_odds import is_served, probability_of
 from tests.support.long_cases import long_except
 
@@ -173,23 +172,15 @@ def test_invalid_arguments_are_reported(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_table_of_layouts_on_the_sizing_page_is_true():
-    page = (ROOT / "docs/operations/sizing.md").read_text()
-    shown = re.findall(r"(?m)^\| (\d[+\d]+) \| (yes|no) \| ([\d.]+) min", page)
-    assert len(shown) == 4
-
-    for layout, survives, minutes in shown:
-        (row,) = json.loads(kv("--zones", layout, "--p", "0.1%", "--zone-p", "0.1%", "-o", "json")[1])["rows"]
-        assert list(row) == [*DOCUMENT_FIELDS, "zones", "survives_zone_failure"]
-        assert row["survives_zone_failure"] == (survives == "yes")
-        assert round(row["downtime_s_per_year"]["quorum"] / 60, minutes.count(".")) == float(minutes)
-
-
-def test_comparison_of_layouts_in_the_readme_is_true():
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    (arguments,) = re.findall(r"`kv odds (--zones .+?)`", readme)
-    _, downtimes, _ = kv(*arguments.split())[1].split("\n\n")
-    assert f"```text\n{downtimes}\n```" in readme
+@pytest.mark.parametrize(
+    ("layout", "survives", "minutes"),
+    [("2+1", False, 529), ("3+2", False, 528), ("1+1+1", True, 6), ("2+2+1", True, 5)],
+)
+def test_only_three_zones_survive_the_failure_of_one(layout, survives, minutes):
+    (row,) = json.loads(kv("--zones", layout, "--p", "0.1%", "--zone-p", "0.1%", "-o", "json")[1])["rows"]
+    assert list(row) == [*DOCUMENT_FIELDS, "zones", "survives_zone_failure"]
+    assert row["survives_zone_failure"] == survives
+    assert round(row["downtime_s_per_year"]["quorum"] / 60) == minutes
 
 
 @pytest.mark.parametrize(("given", "read"), [("1y", "1 year"), ("2.5 years", "2.5 years"), ("8760", "2.433 hours")])

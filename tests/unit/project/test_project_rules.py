@@ -122,6 +122,7 @@ def test_configuration_page_matches_the_settings_table():
 
 def test_dependencies_page_lists_exactly_the_declared_dependencies(project):
     page = (ROOT / "docs/reference/dependencies.md").read_text(encoding="utf-8")
+    page += (ROOT / "tests/README.md").read_text(encoding="utf-8").partition("\n## Tools\n")[2]
     assert sorted(re.findall(r"^\| `([a-z0-9-]+)` \|", page, re.MULTILINE)) == _declared(project)
 
 

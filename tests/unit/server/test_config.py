@@ -1,7 +1,7 @@
 """Settings: precedence of their sources, validation, and consistency with the settings table."""
 
 import dataclasses
-import tomllib
+import json
 from pathlib import Path
 
 import pytest
@@ -17,6 +17,7 @@ from kvstore.config import (
     parse_name,
     render_markdown,
 )
+from kvstore.config.settings import GrowingDefault
 
 TLS_SETTINGS = {"tls_cert": "cert.pem", "tls_key": "key.pem", "tls_ca": "ca.pem"}
 
@@ -382,11 +383,17 @@ def test_config_is_immutable():
         config.peers["n3"] = Address("h", 1)  # type: ignore[index]
 
 
-def test_the_example_file_of_the_page_is_accepted_and_holds_the_defaults(file):
-    example = render_markdown().split("```toml\n")[1].split("```")[0]
-    assert set(tomllib.loads(example.replace("\n# ", "\n"))["serve"]) == {row.name for row in SETTINGS}
-    assert load(path=file(example)).snapshot_log_grows
-    assert dataclasses.replace(load(path=file(example)), peers={}) == load()
+def test_the_example_file_of_the_page_is_accepted(file):
+    config = load(path=file(render_markdown().split("```toml\n")[1].split("```")[0]))
+    assert (set(config.peers), config.peers_fixed, config.data_bytes_max) == ({"n2", "n3"}, True, 2 << 30)
+
+
+def test_a_file_with_the_default_of_every_setting_changes_nothing(file):
+    fixed = [row for row in SETTINGS if not isinstance(row.default, GrowingDefault)]
+    text = "".join(f"{row.name} = {json.dumps(row.default)}\n" for row in fixed)
+    config = load(path=file(f"[serve]\n{text}"))
+    assert config.snapshot_log_grows
+    assert config == load()
 
 
 def test_the_page_names_every_flag_and_variable():

@@ -9,15 +9,16 @@ from kvstore.errors import DeadlineExceeded, InternalError, Unavailable
 from kvstore.write_failures import FAILURES, WriteFailure
 from tests.support.commands import ROOT
 
-PAGE = ROOT / "docs/concepts/levels.md"
+PAGE = ROOT / "docs/reference/http-api.md"
 
 
-def test_consistency_page_has_one_row_for_each_response() -> None:
-    response = re.compile(r"^\| (\d+) `(\w+)` \| `(\w+)` \|", re.MULTILINE)
+def test_manual_has_each_response_with_its_outcome() -> None:
     responses = {(str(failure.error.status), failure.error.code, failure.outcome) for failure in FAILURES}
+    rows = re.findall(r"(?m)^\| (\d+) \| (\w+) \| (.*?) \|", PAGE.read_text(encoding="utf-8"))
+    documented = {(status, code, outcome) for status, code, text in rows for outcome in re.findall(r"\w+", text)}
 
-    assert sorted(response.findall(PAGE.read_text(encoding="utf-8"))) == sorted(responses)
-    assert set(response.findall(write_failures.table())) == responses
+    assert responses - documented == set()
+    assert set(re.findall(r"(?m)^\| (\d+) `(\w+)` \| `(\w+)` \|", write_failures.table())) == responses
 
 
 def test_every_failure_of_the_module_is_in_the_table() -> None:
