@@ -215,8 +215,6 @@ def test_leader_takes_few_snapshots_for_a_follower_that_stays_full(live_mib, is_
 NO_ROOM_FOR_LIVE_DATA = {
     (123.5, (40, 20)),
     (160.5, (ROOMY, 20)),
-    (271.5, (0, 0)),
-    (271.5, (ROOMY, ROOMY)),
     (275.5, (0, 0)),
 }
 LIVE_SNAPSHOT_BYTES = 2.1 * MIB
@@ -243,7 +241,7 @@ def test_all_members_return_on_equal_and_unequal_disks(smallest_mib, extra_mib):
 
 @pytest.mark.parametrize(
     ("n1_mib", "n2_mib", "n3_mib"),
-    long_except([(126, 106, 86), (109.5,) * 3, (155,) * 3, (201.5,) * 3], [(126, 106, 86)]),
+    long_except([(126, 106, 86), (109.5,) * 3, (156,) * 3, (201.5,) * 3], [(126, 106, 86)]),
 )
 def test_all_members_return_after_more_deletes_if_the_leader_had_no_room_for_a_snapshot(n1_mib, n2_mib, n3_mib):
     with cluster_with_disks((n1_mib, n2_mib, n3_mib)) as cluster:
