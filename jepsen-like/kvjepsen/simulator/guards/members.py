@@ -3,6 +3,7 @@
 A change that is wrongly begun may never be committed, and then fails too. So the leader's members must stay as well.
 """
 
+import asyncio
 from collections.abc import Mapping
 from functools import partial
 from typing import Final
@@ -117,7 +118,7 @@ def removal_with_pending_writes(scene: Scene) -> None:
     transport = cluster.processes[scene.leader].transport
     assert transport is not None
     send = transport.send
-    puts = []
+    puts: list[asyncio.Task[object]] = []
 
     def put_before_retirement(peer: str, message: Message) -> bool:
         if isinstance(message, Call) and message.method == RETIRE.name and not puts:
@@ -128,7 +129,9 @@ def removal_with_pending_writes(scene: Scene) -> None:
 
     transport.send = put_before_retirement  # type: ignore[method-assign]
     cluster.run(try_request(cluster, scene.leader, remove(holder)))
-    scene.require(puts and cluster.run(puts[0]))
+    scene.require(puts)
+    acknowledged = cluster.run(puts[0])
+    scene.require(acknowledged)
     scene.demand(holder in scene.members.names, f"{holder} is removed without force, and has a pending write")
 
 

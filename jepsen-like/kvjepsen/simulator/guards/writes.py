@@ -1,5 +1,6 @@
 """Requests that a healthy cluster refuses at every node, for what they ask."""
 
+from collections.abc import Mapping
 from contextlib import closing
 from functools import partial
 from typing import Final
@@ -27,7 +28,7 @@ def _in_transactions(put: txn_steps.Put) -> dict[str, Op]:
     }
 
 
-def _writes(ops: dict[str, Op], level: Level = Level.QUORUM) -> dict[str, Request]:
+def _writes(ops: Mapping[str, Op], level: Level = Level.QUORUM) -> dict[str, Request]:
     return {what: write(op, level) for what, op in ops.items()}
 
 
