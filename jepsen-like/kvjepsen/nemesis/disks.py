@@ -1,6 +1,5 @@
 """Disk faults: corruption, a full disk, slow syncs, and torn writes."""
 
-import os
 import random
 import shutil
 from collections.abc import AsyncIterator, Iterable
@@ -13,6 +12,7 @@ from kvcluster.supervisor import NodeCorrupt, NotReady
 from kvjepsen.checking.probes import GUARDS
 from kvjepsen.nemesis import guards, members
 from kvjepsen.nemesis.fault import FILLER_KEY, READY_S_MAX, EffectScope, Fault, FaultContext, Injection
+from kvjepsen.nemesis.power import copy_durably
 from kvjepsen.run.capabilities import Requirement
 from kvjepsen.run.observer import in_thread
 from kvstore import limits
@@ -177,20 +177,9 @@ class WrongDisk(Fault):
         await context.kill_at_once([target])
 
         await members.wipe_member(context, target)
-        await in_thread(_put_back, aside, data)
+        await in_thread(copy_durably, aside, data)
+        await in_thread(shutil.rmtree, aside)
         await in_thread(context.cluster.start, target)
-
-
-def _put_back(aside: Path, data: Path) -> None:
-    """Copy the files durably. `data` may be the mount point of an image, which a power loss copies as it is."""
-    copy_tree(aside, data)
-    shutil.rmtree(aside)
-    for path in (data, *data.rglob("*")):
-        fd = os.open(path, os.O_RDONLY)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
 
 
 async def _expect_start_failure(context: FaultContext, target: str, damaged: Path) -> str:

@@ -6,6 +6,7 @@ file system in a disk image. The victims' images are copied, and they are killed
 """
 
 import asyncio
+import os
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -99,7 +100,7 @@ class _DiskImagePower:
         self._data.rename(self._original_data)
         self._data.mkdir(mode=0o700)
         self._mount(self._image)
-        copy_tree(self._original_data, self._data)
+        copy_durably(self._original_data, self._data)
 
     def _mount(self, image: DiskImage) -> None:
         image.mount(self._data)
@@ -138,6 +139,17 @@ class _DiskImagePower:
             _restore(self._original_data, self._data)
         self._image.remove()
         self._spare_image.unlink(missing_ok=True)
+
+
+def copy_durably(source: Path, target: Path) -> None:
+    """Copy a node's files and sync them. A power loss would otherwise undo what the node had synced in `source`."""
+    copy_tree(source, target)
+    for path in (target, *target.rglob("*")):
+        fd = os.open(path, os.O_RDONLY)
+        try:
+            os.fsync(fd)
+        finally:
+            os.close(fd)
 
 
 def _restore(original: Path, data: Path) -> None:
