@@ -246,7 +246,10 @@ def printable(data: bytes, width: int | None = None) -> str:
     if width is not None:
         data = data[: 4 * (width + 1)]  # a character has at most four bytes; one more character shows that it is cut
     text = data.decode("utf-8", "backslashreplace")
-    escaped = "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
+
+    # `repr` escapes all that is unprintable, many times faster than a loop. It also escapes backslashes and its own
+    # quote, which is undone here; the added " makes it choose ' as that quote.
+    escaped = repr('"' + text)[2:-1].replace("\\'", "'").replace("\\\\", "\\")
     return escaped if width is None or len(escaped) <= width else escaped[: width - 1] + "…"
 
 

@@ -229,17 +229,20 @@ async def show_pages(pages: "AsyncIterator[RangePage]", keys_only: bool, mode: M
 
     rows: list[list[str]] = []
     async for page in pages:
-        for key, record in page.records:
-            if mode is Mode.TABLE:
-                rows.append(_row(key, record, keys_only))
-            elif mode is Mode.RAW:
-                output.write_bytes(key + b"\n" if keys_only else record.value)
-            elif keys_only:
-                output.write_line(printable(key))
-            else:
-                output.write_line(f"{printable(key)}\t{printable(record.value)}")
+        if mode is Mode.TABLE:
+            rows += (_row(key, record, keys_only) for key, record in page.records)
+        else:
+            output.write_bytes(b"".join(_listed(key, record, keys_only, mode) for key, record in page.records))
     if mode is Mode.TABLE:
         output.write_rows(_COLUMNS[:-1] if keys_only else _COLUMNS, rows, mode)
+
+
+def _listed(key: bytes, record: "Record", keys_only: bool, mode: Mode) -> bytes:
+    """What a list prints for one key, in simple or raw mode."""
+    if mode is Mode.RAW:
+        return key + b"\n" if keys_only else record.value
+    line = printable(key) if keys_only else f"{printable(key)}\t{printable(record.value)}"
+    return f"{line}\n".encode()
 
 
 async def _list_json(pages: "AsyncIterator[RangePage]", keys_only: bool, typed: "TypedOutput") -> None:
