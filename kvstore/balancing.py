@@ -20,7 +20,6 @@ Why not the usual simple forms:
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from hashlib import blake2b
 from typing import Final, NamedTuple, Protocol
 
 _HASH_RANGE: Final = float(1 << 64)
@@ -96,6 +95,7 @@ def rendezvous(nodes: Sequence[Node], address: bytes) -> int:
     A score depends on its own node alone. So an added node takes over its share of addresses and moves no others,
     and a removed one moves only its own.
     """
+    from hashlib import blake2b  # too slow for every start of `kv`
 
     def score(index: int) -> tuple[float, str]:
         node = nodes[index]

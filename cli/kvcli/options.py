@@ -14,7 +14,6 @@ from kvcli.connection import profile
 from kvcli.connection.client_pool import current_pool
 from kvcli.connection.credentials import Credentials, Identity
 from kvcli.connection.settings import DEFAULT_ENDPOINT, Settings, parse_endpoint_list
-from kvcli.help.cluster_diagnosis import diagnose
 from kvcli.help.usage_errors import did_you_mean
 from kvcli.output import Mode
 from kvstore.errors import KvError, LocalError
@@ -106,6 +105,8 @@ def run_with_client(action: Callable[["AsyncClient"], Coroutine[Any, Any, T]], *
         try:
             return await action(client)
         except (KvError, LocalError) as error:
+            from kvcli.help.cluster_diagnosis import diagnose
+
             await diagnose(error, options, credentials, level)
             raise
 

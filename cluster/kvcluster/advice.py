@@ -4,10 +4,12 @@ If an error's advice has commands, running all of them in order removes the caus
 an alternative, or only shows more (`kv doctor`), belongs in the text.
 """
 
-from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from kvstore.util.shell import shell_line
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 E = TypeVar("E", bound=BaseException)
 
@@ -36,11 +38,11 @@ def advice_of(error: BaseException) -> list[Advice]:
     return lines
 
 
-def cluster_command(directory: Path, *words: str) -> str:
+def cluster_command(directory: "Path", *words: str) -> str:
     """The shell line `kv cluster WORDS --dir DIRECTORY`."""
     return shell_line("kv", "cluster", *words, "--dir", directory)
 
 
-def connect_command(directory: Path) -> str:
+def connect_command(directory: "Path") -> str:
     """The shell line that connects a shell to the cluster in `directory`."""
     return f'eval "$({cluster_command(directory, "env")})"'

@@ -15,7 +15,6 @@ too.
 3. No message repeats a secret, or a URL, which may hold one.
 """
 
-import difflib
 import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Self, TypeVar
@@ -113,6 +112,8 @@ def profile(path: str | os.PathLike[str]) -> Source:
     settings = {}
     for name, value in table.items():
         if name not in NAMES:
+            import difflib  # too slow for every start of `kv`
+
             advice = "".join(f" Did you mean '{match}'?" for match in difflib.get_close_matches(name, NAMES, n=1))
             raise InvalidConfig(
                 f"{path}: no such setting: client.{name}; known settings are {', '.join(NAMES)}.{advice}"

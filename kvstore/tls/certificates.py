@@ -8,7 +8,6 @@ A peer's name must equal a DNS name of its certificate; wildcards and the common
 host of their URL, as usual. Sessions are never resumed: a ticket would admit a client whose certificate has expired.
 """
 
-import hashlib
 import logging
 import os
 import ssl
@@ -55,6 +54,8 @@ class ServerFiles(NamedTuple):
 
     def read(self) -> bytes:
         """A value that changes whenever the files' content does. Raises BadCertificates for an unreadable file."""
+        import hashlib  # too slow for every start of `kv`
+
         digest = hashlib.sha256()
         for path in (self.cert, self.key, self.ca, self.client_ca):
             if path:

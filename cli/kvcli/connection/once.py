@@ -1,5 +1,6 @@
 """Idempotency keys for the writes of commands, so that a write with an unknown outcome can be retried safely."""
 
+import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
@@ -42,9 +43,7 @@ def revision_condition(if_revision: int | None) -> dict[str, Any]:
 @contextmanager
 def idempotent(idempotency_key: str | None) -> Iterator[str]:
     """Yield the given idempotency key, or a random one. Errors with an unknown outcome get a note on how to retry."""
-    import secrets
-
-    name = secrets.token_hex(16) if idempotency_key is None else idempotency_key
+    name = os.urandom(16).hex() if idempotency_key is None else idempotency_key
     try:
         yield name
     except CannotConnect as refused:

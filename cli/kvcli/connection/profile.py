@@ -5,12 +5,13 @@ kvstore.client.config, as for `Client.from_env()`. Flags take precedence.
 import os
 from collections.abc import Mapping
 from functools import lru_cache
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from kvstore.client.config import Source
 
 
@@ -66,8 +67,10 @@ def _read(path: str) -> "Source":
     return config.profile(path)
 
 
-def cluster_directory() -> Path | None:
+def cluster_directory() -> "Path | None":
     """The directory of `kv cluster init`, if the profile is in one."""
+    from pathlib import Path
+
     from kvcluster.production.directory import PLAN_FILE
     from kvstore.config.loading import FILE_ENV
 

@@ -12,7 +12,6 @@ from kvcli import output
 from kvcli.parsing.child_command import child_command
 from kvcli.parsing.negative_numbers import options_and_arguments
 from kvstore.errors import LocalError
-from kvstore.util.install_hints import install_command
 
 # How similar a known word must be to be suggested, and by how much it may fall short of the best match.
 _SIMILARITY_MIN: Final = 0.6
@@ -432,6 +431,8 @@ def _written(bound: float) -> str:
 
 def needs(what: str, library: str) -> str:
     """The message for a missing optional library, with the command that installs it."""
+    from kvstore.util.install_hints import install_command
+
     return f"{what} needs {library}, which is optional: {install_command(library)}"
 
 

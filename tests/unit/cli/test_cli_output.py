@@ -2,6 +2,7 @@
 
 import importlib
 import io
+import itertools
 import os
 import re
 import subprocess
@@ -56,6 +57,18 @@ class TestHelp:
         assert imported_modules("put", "--help") == "0 []"
         assert imported_modules("odds", "--help") == "0 []"
         assert imported_modules("put", "k", "v") == "3 ['asyncio']"
+
+    def test_reads_and_writes_do_not_import_what_only_errors_and_options_need(self) -> None:
+        code = (
+            "import sys; before = set(sys.modules);"
+            "import kvcli.main, kvcli.commands.get, kvcli.commands.put, kvstore.client._http.pool;"
+            "print(*set(sys.modules) - before)"
+        )
+
+        imported = set(subprocess.check_output([sys.executable, "-c", code], text=True).split())
+
+        assert "kvstore.client" in imported
+        assert not imported & {"difflib", "secrets", "kvcli.help.cluster_diagnosis", "kvstore.util.install_hints"}
 
 
 class TestOptions:
@@ -362,6 +375,12 @@ class TestValues:
     )
     def test_unprintable_characters_are_escaped(self, data: bytes, expected: str) -> None:
         assert printable(data) == expected
+
+    def test_quotes_and_backslashes_are_kept_beside_any_escape(self) -> None:
+        shown = {b"'": "'", b'"': '"', b"\\": "\\", b"n": "n", b"\n": r"\n", b"\xff": r"\xff", b"\xc2\xa0": r"\xa0"}
+
+        for parts in itertools.product(shown, repeat=4):
+            assert printable(b"".join(parts)) == "".join(shown[part] for part in parts)
 
     def test_long_values_are_truncated(self) -> None:
         assert printable(b"x" * 100, width=10) == "xxxxxxxxx…"
