@@ -4,6 +4,7 @@ import os
 import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -17,6 +18,10 @@ pytestmark = [pytest.mark.long, pytest.mark.skipif(find_program("wrk") is None, 
 # Module: its arguments, and a pattern that its output must contain.
 COMMANDS = {
     "burst": ("--addresses 1 --seconds 0.2", r"usage \| 1 \| [1-9]"),
+    "everyday": (
+        "--rounds 1 --data-sets 20x100 --other {kv}",
+        r"ratio to \d(?s:.*)command \| import \| [1-9](?s:.*)HTTP \| delete( \| [\d.,]+){10} \|\n",
+    ),
     "eviction": ("--keys 5000 --requests 1500 --exponents 1 --shares 0.1", r"\| [1-9]\d\.\d% \| [1-9]"),
     "failover": ("--rounds 1 --seconds 0.6 --events kill", r"leader is killed \| \d.* \| \d"),
     "fast_paths": (
@@ -39,6 +44,7 @@ COMMANDS = {
     "workers": ("--rounds 1 --seconds 1", r"PUT \| one node, one worker \| [1-9]"),
 }
 PROGRAMS = {
+    "everyday": ("etcd", "etcdctl"),
     "eviction": ("redis-server",),
     "failover": ("etcd", "strace"),
     "large_store": ("etcd", "etcdctl"),
@@ -59,7 +65,8 @@ def test_benchmark_prints_its_results(name, tmp_path):
         pytest.skip(reason)
 
     arguments, pattern = COMMANDS[name]
-    command = [sys.executable, "-m", f"tests.bench.{name}", *(word.format(out=tmp_path) for word in arguments.split())]
+    paths = {"out": tmp_path, "kv": Path(sys.executable).with_name("kv")}
+    command = [sys.executable, "-m", f"tests.bench.{name}", *(word.format(**paths) for word in arguments.split())]
     # A benchmark stops at any failed request, and with the default timeouts a stall of one second fails writes.
     output = subprocess.check_output(command, cwd=ROOT, env=os.environ | STEADY, text=True, timeout=300)
     assert re.search(pattern, output), output
