@@ -269,8 +269,8 @@ def install() -> None:
         (OsDisk, "remove", remove),
     ):
         setattr(owner, name, _with_lock(lock, replacement))
-    for owner, name, replacement in ((OsFile, "sync", sync), (OsDisk, "sync_dir", sync_dir)):
-        setattr(owner, name, replacement)
+    for owner, name, locks_by_itself in ((OsFile, "sync", sync), (OsDisk, "sync_dir", sync_dir)):
+        setattr(owner, name, locks_by_itself)
 
 
 def _with_lock(lock: threading.RLock, function: Callable[..., T]) -> Callable[..., T]:

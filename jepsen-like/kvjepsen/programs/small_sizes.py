@@ -22,4 +22,6 @@ def install_if_enabled() -> None:
     """Lower the limits of this process, if the environment variable requests it."""
     if os.environ.pop(ENV_VARIABLE, ""):
         vars(limits).update(LIMITS)
-        open_directory.__kwdefaults__["segment_bytes"] = SEGMENT_BYTES  # it was bound at the import
+        defaults = open_directory.__kwdefaults__  # they were bound at the import
+        assert defaults is not None
+        defaults["segment_bytes"] = SEGMENT_BYTES

@@ -159,7 +159,8 @@ def run(
         for name, why in skipped:
             log(f"skipped: {name}, because {why}")
 
-        record = _RunRecord(probed, faults, skipped, plan.command(endpoints, mutant, kv), cluster and own_nodes)
+        command = plan.command(endpoints, mutant, kv)
+        record = _RunRecord(probed, faults, skipped, command, None if cluster is None else own_nodes)
         with (out / HISTORY).open("wb") as sink, _logging_clients_to(out / "clients.log"):
             await _PhaseRunner(plan, cluster, connectivity, sink, record, on_status, log, faults_min).run(faults)
 
