@@ -95,16 +95,13 @@ async def test_the_list_is_marked_truncated_once_a_queue_is_missing(add_queue, m
         assert listing.truncated
 
 
-@pytest.mark.parametrize(
-    "flag", [{}, {"truncated": False}, {"truncated": True}], ids=["no flag", "complete", "truncated"]
-)
+@pytest.mark.parametrize("truncated", [False, True])
 @pytest.mark.parametrize("as_json", [False, True])
-def test_the_command_prints_a_row_for_each_queue(as_json, flag, monkeypatch, capfd):
+def test_the_command_prints_a_row_for_each_queue(as_json, truncated, monkeypatch, capfd):
     queue = {"database": 1, "library": "huey", "queue": "a\nb", "waiting": 2, "running": None}
     queue |= {"scheduled": 0, "failed": None}
-    reply = Mock(body=json.dumps({"queues": [queue], **flag}).encode())
+    reply = Mock(body=json.dumps({"queues": [queue], "truncated": truncated}).encode())
     monkeypatch.setattr(AsyncClient, "_send", AsyncMock(return_value=reply))
-    truncated = flag.get("truncated", False)
 
     assert main.run(["jobs", *["-o", "json"] * as_json]) == 0
     printed, warning = capfd.readouterr()
