@@ -1,6 +1,6 @@
 """How long do requests wait while a large store takes snapshots, is backed up, or gets a member back?
 
-    python -m tests.bench.large_store [--page docs/reference/benchmarks.md]
+    python -m tests.bench.large_store
     python -m tests.bench.large_store --restore --megabytes 2000 --value-bytes 200000
 
 Three nodes have default settings and a disk each, whose write rate is limited (this needs root). One client puts and

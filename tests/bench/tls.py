@@ -4,7 +4,8 @@
 
 Two clusters of three nodes are loaded in turn. One has TLS on every port, including those between members, and
 requires a token. wrk sends HTTP requests to the leader; this process sends Redis pipelines to all nodes. Measuring
-starts when all connections are open, so handshakes appear only in the row "new connections".
+starts when all connections are open, so handshakes appear only in the row "new connections". The table has ratios;
+the rates and the CPU time of all nodes per operation go to standard error.
 """
 
 import argparse
@@ -96,11 +97,11 @@ class Target:
 
 
 LOADS: Final[dict[str, Callable[[Target], Sample]]] = {
-    "HTTP PUT/s, 64 clients": lambda target: target.http("put-64"),
-    "HTTP GET/s, 64 clients": lambda target: target.http("get-64"),
-    f"Redis SET/s, {REDIS_CLIENTS} pipelines of {PIPELINE}": lambda target: target.redis(b"SET"),
-    f"Redis GET/s, {REDIS_CLIENTS} pipelines of {PIPELINE}": lambda target: target.redis(b"GET"),
-    "new connections/s, one client": Target.new_connections,
+    "HTTP PUT, 64 clients": lambda target: target.http("put-64"),
+    "HTTP GET, 64 clients": lambda target: target.http("get-64"),
+    f"Redis SET, {REDIS_CLIENTS} pipelines of {PIPELINE}": lambda target: target.redis(b"SET"),
+    f"Redis GET, {REDIS_CLIENTS} pipelines of {PIPELINE}": lambda target: target.redis(b"GET"),
+    "new connections, one client": Target.new_connections,
 }
 
 
@@ -124,10 +125,7 @@ def _enable_auth(cluster: Cluster) -> str:
 
 
 def _row(title: str, plain: list[Sample], secured: list[Sample]) -> list[str]:
-    plain_rates, plain_us = zip(*plain, strict=True)
-    rates, cpu_us = zip(*secured, strict=True)
-    cpu = f"{markdown.median(plain_us)} to {markdown.median(cpu_us)}"
-    return [title, markdown.median(plain_rates), markdown.median(rates), markdown.ratio(rates, plain_rates), cpu]
+    return [title, markdown.ratio((each.rate for each in secured), (each.rate for each in plain))]
 
 
 def main() -> None:
@@ -148,18 +146,14 @@ def main() -> None:
             targets[tls] = Target(cluster, options.seconds, auth=tls and not options.no_token)
 
         for number in range(options.rounds):
-            print(f"round {number + 1} of {options.rounds}", file=sys.stderr)
             for title, load in LOADS.items():
                 for tls in reversed(targets) if number % 2 else targets:
-                    samples[title, tls].append(load(targets[tls]))
+                    sample = load(targets[tls])
+                    samples[title, tls].append(sample)
+                    figures = f"{sample.rate:.0f}/s, {sample.cpu_us:.0f} us"
+                    print(f"round {number + 1}, {title}, {'TLS' if tls else 'plain'}: {figures}", file=sys.stderr)
 
-    header = [
-        "",
-        "plain",
-        "TLS" if options.no_token else "TLS and token",
-        "ratio",
-        "CPU of all nodes per operation, us",
-    ]
+    header = ["", f"rate with {'TLS' if options.no_token else 'TLS and token'}, to plain"]
     table = markdown.table(header, [_row(title, samples[title, False], samples[title, True]) for title in LOADS])
     markdown.publish(f"{markdown.caption(options.rounds)}\n\n{table}", options.page, "tls")
 
