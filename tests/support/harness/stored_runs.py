@@ -16,7 +16,9 @@ from unittest import mock
 
 from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.faults.copies import DISK_COPIES
+from kvjepsen.simulator.faults.wall_clocks import WRONG_CLOCKS
 from kvjepsen.simulator.invariants import nodes
+from kvjepsen.simulator.invariants.replay import CommittedLog
 from kvjepsen.simulator.planning.generator import make_schedule
 from kvjepsen.simulator.planning.plan import FOUNDED, Schedule
 from kvjepsen.simulator.running.run import Result, Run
@@ -52,6 +54,13 @@ class StoredCluster:
         self.cluster_id = directories[0].identity.cluster_id
         self.last_term = max(journal.term for journal in journals)
         self.has_restart_in_snapshot = any(each.machine.applied_term > 1 for each in directories)
+
+    def expiring_keys(self) -> set[str]:
+        """The keys with a lease or a deadline, and the pending writes with a time to live."""
+        machine = CommittedLog(self.committed).final_state()
+        keys = [key for _, key, _ in machine.deadlines.ascending()]
+        keys += [key for lease in machine.leases for key in machine.lease_keys(lease)]
+        return {key.decode() for key in keys} | self.recorded.get("pending_hours", {}).keys()
 
 
 def _read_disks(archive_path: Path) -> dict[str, SimDisk]:
@@ -93,9 +102,11 @@ def _suits(plan: Schedule, stored: StoredCluster) -> bool:
 class _StoredData(SimWorkload):
     """Puts the stored directories on the hosts, and checks in the end that nothing of them was lost."""
 
-    def __init__(self, cluster: SimCluster, stored: StoredCluster) -> None:
+    def __init__(self, cluster: SimCluster, plan: Schedule, stored: StoredCluster) -> None:
         self._cluster = cluster
         self._stored = stored
+        # Clocks that are wrong by years may end even these times to live. Other workloads check when that is allowed.
+        self._may_expire = stored.expiring_keys() if plan.has_fault(*WRONG_CLOCKS) else set()
 
     def start(self) -> None:
         self._cluster.disks |= {name: disk.copy() for name, disk in self._stored.disks.items()}
@@ -108,14 +119,15 @@ class _StoredData(SimWorkload):
         pending = {key: (value, receipt) for key, value, receipt in recorded.get("pending", ())}  # the last of each key
         for key, (value, receipt) in pending.items():
             record = log.replay.machine.get(key.encode())
-            is_applied = log.replay.has_hint(receipt) and value == (record and b64(record.value))
+            has_value = key in self._may_expire or value == (record and b64(record.value))
+            is_applied = log.replay.has_hint(receipt) and has_value
             holder, _, _ = receipt.partition(".")
             if not is_applied and holder not in self._cluster.wiped_at_s:
                 raise Violation(f"a pending write of the earlier release was lost: {key}")
 
         for expected in recorded.get("contents", {}).get("records", ()):
             key = expected.get("key")
-            if key is None or key in pending:
+            if key is None or key in pending or key in self._may_expire:
                 continue
             record = log.replay.machine.get(key.encode())
             if record is None or record.mod_revision != expected["mod_revision"]:
@@ -140,7 +152,7 @@ class StoredRun(Run):
     def __init__(self, schedule: Schedule, stored: StoredCluster, trace=None) -> None:
         super().__init__(schedule, trace)
         self._stored = stored
-        self.workloads.insert(0, _StoredData(self.cluster, stored))
+        self.workloads.insert(0, _StoredData(self.cluster, schedule, stored))
 
     @contextmanager
     def _environment(self) -> Iterator[None]:
