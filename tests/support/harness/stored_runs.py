@@ -16,6 +16,7 @@ from unittest import mock
 
 from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.faults.copies import DISK_COPIES
+from kvjepsen.simulator.faults.upgrades import Hold
 from kvjepsen.simulator.faults.wall_clocks import WRONG_CLOCKS
 from kvjepsen.simulator.invariants import nodes
 from kvjepsen.simulator.invariants.replay import CommittedLog
@@ -51,6 +52,7 @@ class StoredCluster:
         furthest = max(journals, key=lambda journal: journal.commit_index)
         assert furthest.log.first_index == 1, "the checks replay the log from its beginning"
         self.committed = list(furthest.log[1 : furthest.commit_index])
+        self.feature_level = CommittedLog(self.committed).final_state().feature_level
         self.cluster_id = directories[0].identity.cluster_id
         self.last_term = max(journal.term for journal in journals)
         self.has_restart_in_snapshot = any(each.machine.applied_term > 1 for each in directories)
@@ -96,7 +98,8 @@ def plan_for(stored: StoredCluster, seed: int) -> Schedule:
 def _suits(plan: Schedule, stored: StoredCluster) -> bool:
     has_stored_members = plan.shape.origin == FOUNDED and plan.founders == tuple(stored.disks)
     may_lose_data = plan.has_random_requests or plan.has_fault(*DISK_COPIES)
-    return has_stored_members and not may_lose_data and not plan.small_disks
+    holds_too_late = plan.has_fault(Hold.name) and stored.feature_level > FLOOR
+    return has_stored_members and not (may_lose_data or holds_too_late or plan.small_disks)
 
 
 class _StoredData(SimWorkload):

@@ -251,9 +251,9 @@ class Clients(SimWorkload):
         if operation.kind == GET:
             staleness_s = operation.staleness_s
             return lambda node: node.get(key, level=level, max_staleness_s=staleness_s, timeout_s=timeout_s)
-        # A range over all the keys k0, k1 and so on.
+        # A range over all the keys k0, k1 and so on. ":" follows the digits.
         return lambda node: node.range(
-            b"k", b"l", level=level, limit=KEY_COUNT, after=None, reverse=False, timeout_s=timeout_s
+            b"k0", b"k:", level=level, limit=KEY_COUNT, after=None, reverse=False, timeout_s=timeout_s
         )
 
     def _record_response(
