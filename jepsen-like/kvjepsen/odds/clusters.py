@@ -90,6 +90,9 @@ class RealCluster:
                 raise SetupFailed("the trial needs more open files: raise the limit with 'ulimit -n'") from error
             raise
 
+    def hang_disks(self, names: Sequence[str], seconds: float) -> None:
+        """Real disks cannot be made to hang."""
+
     def have_leader(self, names: Sequence[str]) -> bool:
         """That is never known: by the time that real nodes have responded, it may have changed."""
         return False

@@ -18,7 +18,7 @@ from kvjepsen.odds.protocols import NEW, OLD, Etcd, Grpc, Http, Redis, Request, 
 SETTING_NAME: Final = "tombstones_max"
 # Trials that do not send the whole table send one of this many parts of it.
 _PARTS: Final = 12
-_SHORT_TIMEOUT_S: Final = 0.05
+SHORT_TIMEOUT_S: Final = 0.05
 
 
 class Content(Enum):
@@ -138,6 +138,14 @@ _SWAP: Final = Http(
     '{"compare": [{"key": "$key", "target": "value", "to": "$old"}], '
     '"then": [{"op": "put", "key": "$key", "value": "$new"}]}',
 )
+_SWAP_OTHERWISE: Final = Http(
+    "POST /v1/txn",
+    '{"compare": [{"key": "$key", "target": "value", "to": "$new"}], '
+    '"else": [{"op": "put", "key": "$key", "value": "$new"}]}',
+)
+_READ_AND_DELETE: Final = Http(
+    "POST /v1/txn", '{"then": [{"op": "get", "key": "$key"}, {"op": "delete", "key": "$key"}]}'
+)
 _MIXED_BATCH: Final = Http(
     "POST /v1/batch",
     '{"ops": [{"op": "put", "key": "$key-other", "value": "$old", "level": "one"}, '
@@ -189,6 +197,8 @@ WRITES: Final = (
     _delete("http/batch delete", LEVELS, _batch('"op": "delete"')),
     Write("http/batch of mixed levels", LEVELS, _MIXED_BATCH),
     _replace("http/transaction", _QUORUM_ALL, _SWAP),
+    _replace("http/transaction whose condition fails", _QUORUM_ALL, _SWAP_OTHERWISE),
+    _delete("http/transaction that reads and deletes", _QUORUM_ALL, _READ_AND_DELETE),
     _delete("http/range delete", _QUORUM_ALL, Http("DELETE /v1/kv?prefix=$key")),
     _delete("http/keys delete", _QUORUM_ALL, Http("DELETE /v1/keys?prefix=$key"), "hash"),
     Write("http/collection", _QUORUM_ALL,
@@ -199,9 +209,9 @@ WRITES: Final = (
     SETTING,
 
     # A write can time out before its node has noticed the fault. It may then be in a log, and take effect later.
-    Write("http/put with a short timeout", _QUORUM_ALL, _PUT, refusal_s_max=_SHORT_TIMEOUT_S),
+    Write("http/put with a short timeout", _QUORUM_ALL, _PUT, refusal_s_max=SHORT_TIMEOUT_S),
     Write("http/named put with a short timeout", _QUORUM_ALL,
-          Http("PUT /v1/kv/$key", "$new", "Idempotency-Key: $key"), refusal_s_max=_SHORT_TIMEOUT_S),
+          Http("PUT /v1/kv/$key", "$new", "Idempotency-Key: $key"), refusal_s_max=SHORT_TIMEOUT_S),
 
     # A write that changes nothing reports what the key holds, so it needs a majority too.
     Write("http/delete of an absent key", _ONE_QUORUM, _DELETE, after=Content.ABSENT),

@@ -6,6 +6,7 @@ what a response says about its copies.
 - `expect_refusals`: a level with too few nodes serves nothing. No delay can make a correct store break this rule.
 - `expect_service`: a level with enough nodes is served within PATIENCE_S, and each sure read shows the write. Its
   response has the level's `required`, and `required <= acked <= nodes alive`.
+- `send_impatiently`: a write may time out although its level has enough nodes. Only `verify` judges it.
 - `verify`: in the end, each key holds what the outcome of its write says.
 """
 
@@ -27,6 +28,7 @@ from kvjepsen.odds.kinds import (
     READ,
     SETTING,
     SETTING_NAME,
+    SHORT_TIMEOUT_S,
     Content,
     Kind,
     Read,
@@ -193,6 +195,10 @@ class Probes:
             if not self.wrong and await self._insist(probe) is not None:
                 waits_s[probe.level] = round(self._loop.time() - began, 4)
         return waits_s
+
+    async def send_impatiently(self, probes: Sequence[Probe]) -> None:
+        """Send each write once, with a short timeout."""
+        await asyncio.gather(*(self._send(probe, probe.kind.request, SHORT_TIMEOUT_S) for probe in probes))
 
     async def _write_and_read(self, probe: Probe, more_reads: Sequence[Kind]) -> None:
         for first, request in self._first_requests(probe):

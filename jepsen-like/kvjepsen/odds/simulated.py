@@ -193,6 +193,10 @@ class _ServingCluster(SimulatedCluster):
     async def connect(self, name: str, listener: Listener) -> Streams:
         return self._hosts.open_streams(name, {"http": "v1", "etcd": "v3"}.get(listener))
 
+    def hang_disks(self, names: Sequence[str], seconds: float) -> None:
+        for name in names:
+            self._cluster.hang_disk(name, seconds)
+
     def have_leader(self, names: Sequence[str]) -> bool:
         leaders = {node.engine.leader for node in map(self._cluster.node, names) if node is not None}
         return len(leaders) == 1 and leaders <= set(names)

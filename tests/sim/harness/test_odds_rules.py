@@ -65,6 +65,9 @@ CASES = [
     case(lies.only_the_leader_is_counted, ONE_DOWN, "at QUORUM with acked 1 and required 2"),
     case(lies.one_copy_is_called_a_majority, ONE_DOWN, "at QUORUM with acked 2 and required 1"),
 
+    case(lies.else_branch_needs_only_a_majority, ALL_ALIVE, "transaction whose condition fails at ALL",
+         rows=["http/transaction whose condition fails"]),
+
     case(lies.all_is_not_awaited, ALL_ALIVE, r"read at ONE .* after http/\w+ at ALL"),
     case(lies.one_hides_pending_writes, FOLLOWER_ALONE, r"read at ONE .* after http/\w+ at ONE"),
     case(lies.quorum_overtakes_pending_writes, ONE_DOWN, r"read at QUORUM .* after http/\w+ at ONE"),
@@ -88,6 +91,7 @@ CASES = [
     case(lies.all_is_refused_but_applied, ONE_DOWN, "at ALL was refused by n. as not applied, but took effect"),
     case(lies.timeout_is_called_not_applied, LEADER_ALONE, "timeout at QUORUM was refused .* but took effect",
          "pause", rows=["http/put with a short timeout"]),
+    case(lies.timeout_at_one_is_called_not_applied, ALL_ALIVE, "put at ONE was refused .* but took effect"),
     case(lies.all_is_called_committed_but_dropped, ONE_DOWN, "at ALL was reported as committed by n., but its key"),
     case(lies.handoff_alters_the_value, ALL_ALIVE, "at ONE was acknowledged by n., but its key holds another value"),
     case(lies.setting_keeps_its_value, ALL_ALIVE, "the setting has none of the new values", rows=["http/setting"]),

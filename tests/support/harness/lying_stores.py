@@ -21,7 +21,7 @@ from kvstore.node.reads.all_reads import ReplicaComparison
 from kvstore.node.reads.read_index import QuorumReads
 from kvstore.node.reads.reads import Reads
 from kvstore.node.store import NO_ACKS
-from kvstore.node.writes import repetitions
+from kvstore.node.writes import leader_writes, repetitions
 from kvstore.node.writes.leader_writes import LeaderWrites
 from kvstore.node.writes.writes import Writes
 from kvstore.raft.leader import Leadership
@@ -101,6 +101,20 @@ def timeout_is_called_not_applied():
         return _with_outcome(error, "not_applied") if self._engine.leads else error
 
     return wrap(LeaderWrites, "expire", expire)
+
+
+def timeout_at_one_is_called_not_applied():
+    def error(original, failure, *rest, **options):
+        return original(write_failures.NOT_TAKEN if failure is write_failures.NOT_SYNCED else failure, *rest, **options)
+
+    return wrap(write_failures, "error", error)
+
+
+def else_branch_needs_only_a_majority():
+    def took_effect(original, op, result):
+        return original(op, result) and (result.conditions_held or not hasattr(commands.plain(op), "otherwise"))
+
+    return wrap(leader_writes, "took_effect", took_effect)
 
 
 def _with_outcome(error, outcome):

@@ -68,6 +68,10 @@ class ServingCluster(TrialCluster, ProbedCluster, Protocol):
         """Start `name`, without waiting until it serves."""
         ...
 
+    def hang_disks(self, names: Sequence[str], seconds: float) -> None:
+        """Let no sync of the nodes `names` return for `seconds`, if their disks are simulated."""
+        ...
+
     def have_leader(self, names: Sequence[str]) -> bool:
         """Whether the nodes `names` are known to agree on a leader among them, at this very moment."""
         ...

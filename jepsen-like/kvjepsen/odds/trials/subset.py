@@ -4,7 +4,8 @@
 2. Fail the nodes while writes are in flight at the others.
 3. At once, send the requests that have too few nodes. The old leader still believes that it leads.
 4. When the nodes have noticed the fault, send those again, and also the requests that have enough nodes.
-5. Restore the nodes, and check the writes that were in flight.
+5. Let the disks of simulated nodes hang for longer than the timeout of some writes.
+6. Restore the nodes, and check the writes that were in flight.
 
 The settling time before step 4 depends only on the election timeout. The leader notices that it has lost its majority
 within one timeout, an election ends within another, and _SETTLE_ELECTIONS adds half of a third.
@@ -17,7 +18,7 @@ from functools import partial
 from typing import Final
 
 from kvjepsen.odds.in_flight import InFlightWrites, describe
-from kvjepsen.odds.kinds import PLAIN, PUT
+from kvjepsen.odds.kinds import PLAIN, PUT, SHORT_TIMEOUT_S, Content, Write
 from kvjepsen.odds.probes import Probe, Probes
 from kvjepsen.odds.trials.injection import FREEZE_THEN_KILL, REFUSAL_S, Findings, Injection, split_levels
 from kvjepsen.odds.trials.interface import ServingCluster
@@ -33,13 +34,14 @@ _HEAD_START_S_MAX: Final = 0.03
 _USUAL_ELECTIONS: Final = 1.5
 # The first requests are in time if they arrive within this part of the longest election timeout: the shortest one.
 _IN_TIME_ELECTIONS: Final = 0.6
+_HANG_S: Final = 3 * SHORT_TIMEOUT_S  # a node may notice a timeout that late
 _CLOSE_S: Final = 0.1  # until the other nodes have seen the connections of a killed one close
 # By then, Redis and etcd have ended the requests that they hold, and the nodes have disconnected their silent peers.
 _LONG_FAULT_S: Final = max(limits.REDIS_COMMAND_S_MAX, limits.PEER_SILENCE_S_MAX) + 1
 
 
 async def fail_subset(cluster: ServingCluster, injection: Injection, probes: Probes, leader: str) -> Findings:
-    """Take the five steps."""
+    """Take the six steps."""
     return await _SubsetTrial(cluster, injection, probes, leader).run()
 
 
@@ -91,6 +93,7 @@ class _SubsetTrial:
 
             if self._trial.has_quorum:
                 await in_flight.wait()  # the majority must finish the writes in flight without the failed nodes
+            await self._write_to_hanging_disks()
             await self._restore()
             await in_flight.wait()
             had_leader_in_time = await election
@@ -178,6 +181,17 @@ class _SubsetTrial:
 
         planned = (*self._at_once, *self._held, *self._service, *self._later)
         return [probe for probe in planned if probe.attempt is not None]
+
+    async def _write_to_hanging_disks(self) -> None:
+        """Let writes time out while they await a sync. They take effect afterwards, so none may be called refused."""
+        if not self._cluster.has_virtual_time or self._probes.wrong:
+            return
+
+        writes = [kind for kind in self._injection.to_serve if isinstance(kind, Write) and kind.protocol == "http"]
+        of_new_keys = [kind for kind in writes if kind.before is Content.ABSENT and not kind.first]
+        self._cluster.hang_disks(self._alive, _HANG_S)
+        impatient = self._probes.plan(of_new_keys, self._served_levels, self._alive[-1:])
+        await asyncio.gather(self._probes.send_impatiently(impatient), asyncio.sleep(_HANG_S))
 
     # -- the end of the fault
 

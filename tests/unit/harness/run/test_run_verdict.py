@@ -121,6 +121,8 @@ def history_without_successes() -> History:
     recorder = Recorder(sink)
     for workload in WORKLOADS:
         for number, (f, value) in enumerate((("write", 1), ("read", None), ("delete", None))):
+            if workload == "model":  # it records whole requests
+                value = {"n": number, "call": {"write": "put", "read": "get"}.get(f, f), "key": "model/0", "value": "1"}
             line = recorder.invoke(
                 f"{workload}/{number}", f, key=f"{workload}/0", value=value, client="c", level="quorum"
             )
