@@ -29,12 +29,12 @@ VALUES = {
     "ops": [Put("a", "b")],
     "parts": [],
     "revision": 1,
+    "ttl": 60,
 }
 OPTIONS = {
     "consume": {"wait_s": 30},
     "delete_keys": {"prefix": "a"},
     "delete_range": {"prefix": "a"},
-    "grant": {"ttl": 60},
     "grant_permission": {"key": "a"},
     "revoke_permission": {"key": "a"},
     "txn": {"then": [txn.Put("a", "b")]},

@@ -410,7 +410,7 @@ def test_renewed_lease_is_not_listed_as_a_mere_time_to_live(new_cluster, ttl_ms)
 
     listing = call(cluster, lambda node: node.view(keys.listing(b"", None, Position(b""), 10), timeout_s=2.0))
 
-    assert listing.own_leases == {unrenewed}
+    assert [info.lease for info in listing.page if info.own_lease] == [unrenewed]
 
 
 def test_only_the_first_renewal_of_a_short_own_lease_is_logged(new_cluster):
