@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 from kvcli import limits
 from kvcli.transfer.importer import outlives_limit
 from kvcli.transfer.records import now_ms
+from kvcli.transfer.spans import span
 from kvstore import limits as store_limits
 from kvstore.client import AsyncClient
 from kvstore.model.dumps import KeyPart, StreamGroup, StreamPending
-from kvstore.model.primitives import successor
 
 
 class Fingerprint(NamedTuple):
@@ -41,7 +41,7 @@ async def stored_fingerprints(client: AsyncClient, keys: Set[bytes]) -> dict[byt
     """The fingerprints of those of `keys` that the store has."""
     fingerprints: dict[bytes, Fingerprint] = {}
     if keys:
-        async for part in client.dump(start=min(keys), end=successor(max(keys))):
+        async for part in client.dump(**span(min(keys), max(keys))):
             if part.key in keys:
                 add_part(fingerprints, part, part.ttl_ms and now_ms() + part.ttl_ms)
     return fingerprints

@@ -8,9 +8,9 @@ from kvcli.display.typed_keys import ELEMENT_COLUMNS, INFO_COLUMNS, element_row,
 from kvcli.output import Mode, printable
 from kvcli.transfer.exporter import RecordEncoder, is_lock
 from kvcli.transfer.records import now_ms
+from kvcli.transfer.spans import span
 from kvstore.errors import BadRequest
 from kvstore.model.dumps import KeyInfo, KeyPart, info_json
-from kvstore.model.primitives import successor
 
 if TYPE_CHECKING:
     from kvcli.transfer.backup_reader import BackupReader
@@ -61,7 +61,7 @@ class TypedOutput:
             return {}
 
         (first, _), (last, _) = records[0], records[-1]
-        listing = self._source.list_keys(start=first, end=successor(last), level=self._level, revision=self._revision)
+        listing = self._source.list_keys(**span(first, last), level=self._level, revision=self._revision)
         try:
             infos = {info.key: info async for info in listing if info.type == "string"}
         except BadRequest:

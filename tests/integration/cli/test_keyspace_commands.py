@@ -18,6 +18,7 @@ from kvcli import limits as cli_limits
 from kvcli import main
 from kvcli.exit_codes import Exit
 from kvcli.transfer import verification
+from kvcli.transfer.fingerprints import stored_fingerprints
 from kvcli.transfer.records import decode_item
 from kvcli.transfer.redis_source import parse_url
 from kvcluster.topology import free_ports
@@ -878,3 +879,22 @@ async def test_key_restored_from_the_history_does_not_take_a_later_deadline(kv, 
     fill(store, KeyPart(b"plain", "string", [b"2"], ttl_ms=HOUR_MS))
 
     assert "expires_at_ms" not in (await kv(f"get plain --revision {revision} -o json")).out
+
+
+@pytest.mark.parametrize("read", ["{key}", "{key} --revision {revision}", "z --prefix"])
+async def test_longest_key_is_read_with_its_deadline(kv, store, read) -> None:
+    key = "z" * limits.KEY_BYTES_MAX
+    fill(store, KeyPart(b"z", "string", [b"1"]), KeyPart(key.encode(), "string", [b"2"], ttl_ms=HOUR_MS))
+
+    printed = await kv(f"get {read.format(key=key, revision=store.machine.revision)} -o json")
+    assert printed.out.count("expires_at_ms") == 1
+
+
+@pytest.mark.parametrize("byte", [b"z", b"\xff"])
+async def test_longest_key_is_compared_with_its_source(store, byte) -> None:
+    key = byte * limits.KEY_BYTES_MAX
+    fill(store, KeyPart(key, "string", [b"1"]))
+
+    async with serving(store) as client:
+        for keys in ({key}, {b"plain", key}):
+            assert (await stored_fingerprints(client, keys)).keys() == keys
