@@ -20,7 +20,7 @@ from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.model import permissions
 from kvstore.model.permissions import Need
-from kvstore.model.primitives import database_prefix
+from kvstore.model.primitives import DATABASE_PREFIXES, database_prefix
 from kvstore.model.results import Change
 from kvstore.redis.command import Client
 from kvstore.redis.patterns import Glob, match_size
@@ -39,6 +39,8 @@ _DATABASES: Final = range(limits.REDIS_DATABASES)
 # How the two kinds of channels begin, by database.
 _KEYSPACE: Final = [b"__keyspace@%d__:" % database for database in _DATABASES]
 _KEYEVENT: Final = [b"__keyevent@%d__:" % database for database in _DATABASES]
+# Channels that name a key of another database as one of database 0. They are refused, since nothing would arrive.
+_STORED_NAMES: Final = tuple(_KEYSPACE[0] + prefix for prefix in DATABASE_PREFIXES)
 _SET: Final = b"set"
 _DEL: Final = b"del"
 _EXPIRED: Final = b"expired"
@@ -68,7 +70,9 @@ class Topic(NamedTuple):
 
 def by_channel(channel: bytes) -> Topic:
     """The topic of a channel with a RESERVED prefix. Raises CommandError."""
-    _refuse_stored_name(channel)
+    if channel.startswith(_STORED_NAMES):
+        raise _unknown_channel_error(channel)
+
     messages = _messages([b"message"], matches=lambda candidate: candidate == channel)
     for database in _DATABASES:
         prefix = database_prefix(database)
@@ -88,7 +92,9 @@ def by_pattern(pattern: bytes) -> Topic | None:
     if len(pattern) > len(_KEYSPACE[0]) + limits.REDIS_PATTERN_BYTES_MAX:
         raise too_large(f"a pattern may have at most {limits.REDIS_PATTERN_BYTES_MAX:,} bytes")
     glob = Glob(pattern)
-    _refuse_stored_name(glob.prefix)
+    if glob.prefix.startswith(_KEYSPACE[0] + b"__db") and any(map(glob.may_extend, _STORED_NAMES)):
+        raise _unknown_channel_error(pattern)
+
     may_match_reserved = any(map(glob.may_extend, RESERVED))
     databases = _DATABASES if may_match_reserved else ()
 
@@ -110,12 +116,6 @@ def by_pattern(pattern: bytes) -> Topic | None:
     if glob.prefix.startswith(RESERVED):
         raise _unknown_channel_error(pattern)
     return None
-
-
-def _refuse_stored_name(channel: bytes) -> None:
-    """Raises CommandError if `channel` names a key of another database as one of database 0: nothing would arrive."""
-    if channel.startswith(_KEYSPACE[0]) and database_of(channel.removeprefix(_KEYSPACE[0])):
-        raise _unknown_channel_error(channel)
 
 
 def _common_prefix(prefixes: list[bytes]) -> bytes:

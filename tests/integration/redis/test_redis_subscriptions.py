@@ -124,10 +124,19 @@ async def test_each_database_has_its_own_channels(node, command, name, channel, 
     assert (await subscriber.read())[-2:] == [channel, message]
 
 
-@pytest.mark.parametrize(("command", "key"), [("SUBSCRIBE", "k"), ("PSUBSCRIBE", "*")])
+@pytest.mark.parametrize(
+    ("command", "key"),
+    [("SUBSCRIBE", "__db12__:k"), *(("PSUBSCRIBE", key) for key in ("__db12__:*", "__db*", "__db1*", "__db[12]__:k"))],
+)
 async def test_key_of_another_database_has_no_channel_in_database_0(node, command, key):
     conn = await node.connect()
-    assert "is not a keyspace channel" in str(await conn.call(command, f"__keyspace@0__:__db12__:{key}"))
+    assert "is not a keyspace channel" in str(await conn.call(command, f"__keyspace@0__:{key}"))
+
+
+@pytest.mark.parametrize("pattern", ["__*", "__dbx*", "__db99__:*"])
+async def test_key_of_database_0_may_resemble_those_of_others(node, pattern):
+    conn = await node.connect()
+    assert (await conn.call("PSUBSCRIBE", f"__keyspace@0__:{pattern}"))[0] == b"psubscribe"
 
 
 async def test_expiry_is_reported_although_its_entry_writes_the_key_again(node: RedisFixture) -> None:
