@@ -4,7 +4,7 @@ Reads of one state are indistinguishable, and the writes of a batch are applied 
 node calls back, but never before `begin` has returned.
 
     GET: `begin` -> the node -> `_read_done` -> `_reply_to_reads` -> the connection's `resume`
-    SET: `begin` -> the node -> `_write_done` -> `_reply_to_writes` -> the connection's `resume`
+    SET: `begin` -> the node -> `_reply_to_writes` -> the connection's `resume`
 
 The connection is passed along instead of being kept, because old objects are rarely scanned for cycles of references
 (`kvstore.runtime.garbage`).
@@ -16,12 +16,12 @@ from functools import partial
 from typing import Final, Protocol
 
 from kvstore import limits
-from kvstore.errors import KvError, WrongType
+from kvstore.errors import KvError
 from kvstore.model import permissions
 from kvstore.model.auth import READ, WRITE
 from kvstore.model.commands import ANY_TYPE, Op, Put, PutTtl, plain
 from kvstore.model.primitives import Level
-from kvstore.model.results import APPLIED, OpResult
+from kvstore.model.results import OpResult
 from kvstore.node.store import SubmitResult
 from kvstore.redis.command import Client, Command, Services, Session
 from kvstore.redis.commands import BY_NAME, find
@@ -30,11 +30,10 @@ from kvstore.redis.connections.access import Access
 from kvstore.redis.connections.input import EndOfInput
 from kvstore.redis.connections.output import Output
 from kvstore.redis.connections.retries import RetryPolicy
-from kvstore.redis.wire.error_replies import CommandError, error_reply, parse_error, prefix_of, wrong_type
+from kvstore.redis.wire.error_replies import CommandError, error_reply, prefix_of, wrong_type
 from kvstore.redis.wire.replies import NIL_BYTES, OK_BYTES, Error, Reply, bulk
 from kvstore.redis.wire.requests import Item
 from kvstore.util import slices
-from kvstore.util.request_context import attach_to_client
 from kvstore.util.tasks import Tasks
 
 _GET: Final = BY_NAME[b"GET"]
@@ -268,37 +267,8 @@ class SetBatches(_Batches):
             return False
         self._command = command
         self._ops = ops
-        self._services.batcher.submit(level, ops, partial(self._write_done, client), client.is_abandoned)
+        self._services.batcher.submit(level, ops, partial(self._reply_to_writes, client), client.is_abandoned)
         return True
-
-    def _write_done(self, client: BatchClient, results: Sequence[SubmitResult]) -> None:
-        for result in results:
-            if type(result) is WrongType:
-                self._tasks.start(self._replace_collections(client, results))
-                return
-        self._reply_to_writes(client, results)
-
-    async def _replace_collections(self, client: BatchClient, results: Sequence[SubmitResult]) -> None:
-        """A put at level ONE has met a collection that this process had not applied yet. SET replaces it."""
-        attach_to_client(client)
-        final_results = list(results)
-        for position, op in enumerate(self._ops):
-            if type(results[position]) is WrongType and type(put := _put_of(op)) is Put:
-                final_results[position] = await self._set_on_general_path(client, put)
-        self._reply_to_writes(client, final_results)
-
-    async def _set_on_general_path(self, client: BatchClient, put: Put) -> SubmitResult:
-        """Run one SET through the executor, and convert its reply into a result for `_reply_to_writes`."""
-        try:
-            call = client.call(_SET, [b"SET", put.key, put.value])
-            reply = await self._services.executor.execute(_SET, keys=[], call=call, levels=self._session)
-        except CommandError as exc:
-            reply = exc.reply
-        except KvError as failure:
-            reply = error_reply(failure)
-        if type(reply) is Error:
-            return parse_error(reply.decode())
-        return OpResult(APPLIED, revision=0, version=0)  # the reply, OK, uses neither
 
     def _reply_to_writes(self, client: BatchClient, results: Sequence[SubmitResult]) -> None:
         meter = self._services.meter

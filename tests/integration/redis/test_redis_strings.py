@@ -2,12 +2,13 @@
 
 import asyncio
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hiredis import pack_command
 
 from kvstore import limits
-from kvstore.errors import DeadlineExceeded
+from kvstore.errors import DeadlineExceeded, WrongType
 from kvstore.model import commands
 from tests.support.servers.redis_server import RedisFixture, error_text
 from tests.support.steady import eventually
@@ -24,6 +25,15 @@ async def test_a_value_is_set_read_and_overwritten(node: RedisFixture) -> None:
     assert await conn.call("gEt", "k") == b""
     assert await conn.call("STRLEN", "k") == 0
     assert node.value(b"k") == b""
+
+
+async def test_set_at_level_one_is_refused_for_a_collection_that_only_the_node_has_applied(node: RedisFixture) -> None:
+    node.store._hint = Mock(side_effect=WrongType("the name holds a list"))  # as seen from a worker that lags
+    conn = await node.connect()
+    await conn.call("KV.LEVEL", "one")
+
+    assert error_text(await conn.call("SET", "k", "v")).startswith("WRONGTYPE ")
+    assert node.store._hint.call_count == 1
 
 
 async def test_set_honours_its_conditions(node: RedisFixture) -> None:
