@@ -58,6 +58,7 @@ _NOT_READY_REMEDIES: Final = {
     "does not respond": (_DISK_ADVICE, _FAULT),
     "after its start": ("wait; kv status --watch shows the progress", Exit.OK),
     "has not registered": ("wait a moment", Exit.OK),
+    "announces feature level": ("bring the members' versions together: docs/operations/upgrades.md", _FAULT),
 }
 _CHECK_MEMBER: Final = "check its CPU and its disk, and that it reaches the others at their peer addresses"
 _NO_RESPONSE: Final = Outcome(None, skipped="no endpoint answers")

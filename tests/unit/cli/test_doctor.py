@@ -20,7 +20,7 @@ from kvstore import errors
 from kvstore.config import Address
 from kvstore.model.membership import Configuration, Member
 from kvstore.model.results import ClusterView, MemberView
-from kvstore.node.membership.connections import ANOTHER_FOUNDING, Connections
+from kvstore.node.membership.connections import ANOTHER_FOUNDING, UPGRADE_PATHS, Connections
 from kvstore.raft.interfaces import Backlog
 from kvstore.transport.connection import ANOTHER_CLUSTER
 from kvstore.transport.interfaces import Peer
@@ -334,6 +334,11 @@ class TestCluster:
             ("the disk of n3 is full, so it cannot store what the leader n1 sends", Exit.ABSENT, "disk-full.md"),
             ("n3 cannot connect to the leader n1", Exit.ABSENT, "peer addresses"),
             ("n3 is catching up after its start; it has applied entry 5", Exit.OK, "wait"),
+            (
+                f"no quorum: n1 announces feature level 13, but n3 needs at least 14. {UPGRADE_PATHS}",
+                Exit.ABSENT,
+                "upgrades.md",
+            ),
         ],
     )
     def test_member_that_cannot_serve_is_named_and_leaves_no_margin(self, reason, exit_code, advice) -> None:
