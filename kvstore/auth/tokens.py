@@ -7,8 +7,7 @@
 The signing keys are random and replicated (`kvstore.state.auth`, rules AU6 and AU7, which also say what `since` is).
 
 The expiry of a *sliding* token is postponed whenever it is used (`kvstore.node.local.token_renewals`), as etcd's
-clients expect. Its JSON is followed by a newline. Releases before 0.14.0 take that for an ordinary token, whereas they
-would refuse a fifth field, so clients can use any node during an upgrade.
+clients expect. Its JSON is followed by a newline.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ class Service:
         node.on_auth_changed(self._stores.clear)
 
     def new_request_id(self) -> bytes:
-        """An id for a request that brings none. Clients of 0.15 tell nodes apart by its stem of 12 digits."""
+        """An id for a request that brings none."""
         return b"%b-%x" % (self.id_stem, next(self._id_count))
 
     def authenticate(self, authorization: str | None, certificate: Mapping[str, Any] | None) -> Caller:
