@@ -174,7 +174,7 @@ def run_chaos(scenario: str | None, mutant: str | None, kv: Path | None, out: Pa
     operations succeeded to judge. If the nodes cannot start, it is incomplete (5). Faults that this machine cannot
     inject are skipped with a message.
 
-    With --endpoints, which must list all nodes, an existing cluster gets the load and no process faults. Keys begin
+    With --endpoints, which must list all nodes, an existing cluster gets the load and no faults. Keys begin
     with the workload's name. KV_ENDPOINTS is ignored. Exit code 3 if no node responds.
     """
     from kvjepsen.run.access import NO_CREDENTIALS, Access
@@ -189,6 +189,8 @@ def run_chaos(scenario: str | None, mutant: str | None, kv: Path | None, out: Pa
 
     if scenario is not None:
         check_scenario(scenario)
+    if _has_endpoints_flag() and scenario is None and options["faults"] is None:
+        options["faults"] = "none"  # an existing cluster can get no fault, and a run that misses all is vacuous
     plan = _plan(scenario, _with_mutant_defaults(mutant, options))
 
     status_line = StatusLine()

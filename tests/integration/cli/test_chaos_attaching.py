@@ -1,5 +1,6 @@
 """The check before a chaos run against an external cluster: which endpoints respond, and what is reported."""
 
+import json
 import socket
 import time
 from collections.abc import Iterator
@@ -91,3 +92,12 @@ async def test_authentication_failure_is_raised_with_its_reason(dead_endpoint: s
     async with FakeNode(401, problem) as endpoint:
         with pytest.raises(Unauthenticated, match="who are you"):
             await probe_endpoints({"a": dead_endpoint, "b": endpoint}, NO_CREDENTIALS)
+
+
+@pytest.mark.parametrize("options", [(), ("--nemesis", "kill")])
+def test_run_on_an_existing_cluster_misses_faults_only_if_they_were_named(kv_store, tmp_path, capsys, options):
+    load = ("--workload", "register", "--time", "1", "--out", str(tmp_path / "out"))
+    main.run(["chaos", "run", "--endpoints", kv_store.endpoint, *load, *options, "-o", "json"])
+
+    reasons = json.loads(capsys.readouterr().out)["vacuous"]
+    assert ("no fault was injected" in reasons) is bool(options)
