@@ -241,9 +241,6 @@ class _Replayer:
         before_changes = [revision - 1 for revision in self._timeline.changed_between(first + 1, last)]
         for revision in (*before_changes, last):
             prediction = self._predict(call, revision)
-            if call.request["call"] == "lease" and self._leases[call.request["lease"]].ended_at > first:
-                # Up to 0.20.0, a node reads the lease and then its keys, so it may show none of a lease that has ended.
-                prediction = model.execute(call.request, self._timeline.state_at(revision), revision + 1)
             if self._finds_lease_gone(call, prediction, revision):
                 self._note_lease(call, Prediction({}, LEASE_GONE))
                 return True

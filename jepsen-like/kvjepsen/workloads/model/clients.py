@@ -75,12 +75,16 @@ class _NamedWrite(NamedTuple):
 
 
 class Clients:
-    """The clients of the workload, which share one generator."""
+    """The clients of the workload, which share one generator.
+
+    If `spares_old_faults` is set, the history omits two responses that nodes of 0.20.0 get wrong.
+    """
 
     def __init__(self, environment: Environment, generator: Generator, rng: random.Random, run_id: str) -> None:
         """`run_id` makes the idempotency keys differ from those of earlier runs on the same cluster."""
         self.environment = environment
         self.generator = generator
+        self.spares_old_faults = False
         self._rng = rng
         self._run_id = run_id
         self._answered: deque[_NamedWrite] = deque(maxlen=_NAMED_WRITES_KEPT)
@@ -143,8 +147,8 @@ class Clients:
         except AttemptFailed as error:
             answers = [_failed(request, error) for request in requests]
         for invocation, answer in zip(invocations, answers, strict=True):
-            if level == "all":  # up to 0.20.0, an operation without effect lowers this count for its whole batch
-                answer.fields.pop("acked", None)
+            if self.spares_old_faults and level == "all":
+                answer.fields.pop("acked", None)  # an operation without effect lowers this count for its whole batch
             self._complete(invocation, answer)
 
     async def _repeat_late(self, client: Client) -> None:
@@ -237,7 +241,10 @@ class Clients:
             answer = wire.decode(request, await self._exchange(node, wire.encode(request, level, TIMEOUT_S)))
         except AttemptFailed as error:
             answer = _failed(request, error)
-        self._complete(invocation, answer)
+
+        # A lease that ends while it is read may be shown with time left, but without its keys.
+        is_spared = self.spares_old_faults and request["call"] == "lease" and (answer.response or {}).get("keys") == []
+        self._complete(invocation, wire.no_response(request, "unjudged", is_sent=True) if is_spared else answer)
 
         if answer.oldest_revision:
             self.generator.oldest_revision = answer.oldest_revision
@@ -265,8 +272,8 @@ class Clients:
         record: dict[str, Callable[..., Line]] = {"ok": recorder.ok, "fail": recorder.fail, "info": recorder.info}
         record[answer.outcome](invocation, **answer.fields)
 
-        # A fault may cause a refusal, but does not cause an unmet condition, nor a read before the history.
-        is_expected = answer.response is not None or answer.fields["error"] == "compacted"
+        # A fault may cause a refusal, but not an unmet condition, a read before the history, or a spared response.
+        is_expected = answer.response is not None or answer.fields["error"] in ("compacted", "unjudged")
         self.environment.counts["refused" if answer.outcome == "fail" and not is_expected else answer.outcome] += 1
 
     # -- the end of a run

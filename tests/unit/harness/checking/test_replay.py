@@ -310,6 +310,15 @@ def test_revoked_lease_stays_gone(story, call, response):
     assert story.kinds() == {"lease returned"}
 
 
+def test_lease_that_ends_during_a_read_is_not_shown_without_its_keys(story):
+    story.grant(7)
+    story.put("b", "2", 12, lease=7)
+    story.send("lease", {"keys": [], "ttl_s": 1.0, "remaining_s": 0.0}, lease=7)
+    story.now_s += 2
+    story.change(13, b=None)
+    assert story.kinds() == {"wrong response"}
+
+
 def test_own_lease_ends_with_its_last_key(story):
     story.put("b", "2", 12, lease=7, ttl_s=1.0)
     story.send("delete", {"version": 0}, 13, key="b")
