@@ -196,11 +196,6 @@ class Streams:
                 group.cap_times_at(now_ms)
             self._changed.add(name)
 
-    @property
-    def any_bounded_by_age(self) -> bool:
-        """Whether any stream has an age limit for its events."""
-        return bool(self._age_bounded)
-
     def change(self, context: StreamContext, name: bytes, action: actions.Change) -> OpResult:
         """Apply OP_STREAM: a change of the stream `name` or of its consumer groups."""
         match action:

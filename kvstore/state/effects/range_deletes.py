@@ -11,7 +11,7 @@ from kvstore.state.contents import Contents
 from kvstore.state.effects import steps
 
 
-def next_part(contents: Contents, op: DeleteKeys) -> tuple[list[bytes], int]:
+def _next_part(contents: Contents, op: DeleteKeys) -> tuple[list[bytes], int]:
     """The keys that `op` deletes, and the number of those that remain in its range. The first key may have any size."""
     names: list[bytes] = []
     bytes_left = op.bytes_max
@@ -25,7 +25,7 @@ def next_part(contents: Contents, op: DeleteKeys) -> tuple[list[bytes], int]:
 
 def delete_part(contents: Contents, stamp: RawStamp, op: DeleteKeys) -> OpResult:
     """Apply OP_DELETE_KEYS."""
-    names, remaining_count = next_part(contents, op)
+    names, remaining_count = _next_part(contents, op)
     result = steps.apply_batch(contents, stamp, (), [Delete((name,)) for name in names])
     if result.status != APPLIED:
         return result
