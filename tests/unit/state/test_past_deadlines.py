@@ -126,3 +126,14 @@ def test_malformed_deadline_in_a_snapshot_is_refused(level, times):
 
     with pytest.raises(CorruptSnapshot):
         load([*frames, msgpack.packb((kind, [row + times]))])
+
+
+def test_refusal_for_too_many_changed_keys_names_no_oldest_revision(monkeypatch):
+    monkeypatch.setattr("kvstore.state.past.PAST_KEYS_MAX", 1)
+    machine = new_machine()
+    apply_at(machine, 1_000, expiring(b"a"), expiring(b"b"), expiring(b"c"))
+
+    with pytest.raises(Compacted, match="keys have changed") as refusal:
+        listed(machine, revision=1, clock_ms=1_000)
+
+    assert "revision" not in refusal.value.to_problem()
