@@ -64,8 +64,8 @@ class TypedOutput:
         listing = self._source.list_keys(**span(first, last), level=self._level, revision=self._revision)
         try:
             infos = {info.key: info async for info in listing if info.type == "string"}
-        except BadRequest:
-            if self._revision is None:
+        except BadRequest as error:
+            if not error.detail.startswith("unknown parameter 'revision'"):
                 raise
             return {}  # a node of 0.20 keeps no past deadlines, and does not know the parameter
         now = self._clock_ms()

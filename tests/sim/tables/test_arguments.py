@@ -466,7 +466,7 @@ GUARDED = re.compile(
 TESTED_SEPARATELY = [
     "kv events dead --limit",
     "kv service maintenance --end",
-    "kv import --ttl",  # in tests/integration/cli/test_keyspace_commands.py
+    "kv import --ttl",  # in tests/integration/cli/keyspace/test_import_of_files.py
     "kv snapshot get --prefix",  # in test_sizes.py
     "kv deploy new --from",  # in tests/integration/fleet/test_shipped_secrets.py
 ]

@@ -17,7 +17,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ModelSite:
 
 
 def as_0_20(site: ModelSite, **options) -> None:
-    """Apply with the previous release, which runs at every level."""
+    """Apply with the previous release, which runs at every feature level."""
     own = site.kv
     site.kv = software("0.20.0", FLOOR)
     with pytest.MonkeyPatch.context() as patch:
