@@ -8,7 +8,7 @@ named `final` pops jobs until the queue stays empty. The kinds of finding:
     repeated     taken again, though no fault was injected from a minute before the earlier take until that was final
 
 A take is final once its acknowledgement is committed. A stalled machine delays that without bound, so it counts as
-final only after its node has gone on committing pushes for 2 s.
+final only after its node has gone on committing pushes for 2 s. For a node that gets none, those of all nodes count.
 """
 
 from dataclasses import dataclass
@@ -38,6 +38,9 @@ def check(history: History) -> Jobs:
     pushes = {op.value: op for op in history.operations if op.f == "enqueue"}
     takes = [op for op in history.operations if op.f == "take" and op.outcome == "ok"]
 
+    at_node = {node: [op for op in pushes.values() if op.node == node] for node in {take.node for take in takes}}
+    served = {node: ServedTime(own_pushes or pushes.values()) for node, own_pushes in at_node.items()}
+
     taken: dict[int, Operation] = {}
     repeats = 0
     for take in takes:
@@ -48,7 +51,8 @@ def check(history: History) -> Jobs:
             findings.add("unexpected", f"job {job} was taken, but was refused or never enqueued", take)
         if job in taken:
             repeats += 1
-            if not Excuse.POPPED_TWICE.covers(_fault_explains_repeat(history, taken[job], take)):
+            is_explained = _fault_explains_repeat(history, served[taken[job].node], taken[job], take)
+            if not Excuse.POPPED_TWICE.covers(is_explained):
                 findings.add("repeated", f"job {job} was taken twice without a fault", taken[job], take)
         taken[job] = take
 
@@ -68,12 +72,8 @@ def check(history: History) -> Jobs:
     )
 
 
-def _fault_explains_repeat(history: History, previous: Operation, repeat: Operation) -> bool:
+def _fault_explains_repeat(history: History, served: ServedTime, previous: Operation, repeat: Operation) -> bool:
     since_ns = (previous.t_ns or 0) - _FAULT_EFFECT_NS
     faults_ns = [fault.t_ns or 0 for fault in history.faults if fault.i < repeat.ended]
     first_ns = next((fault_ns for fault_ns in faults_ns if fault_ns >= since_ns), None)
-    if first_ns is None:
-        return False
-
-    served = ServedTime(op for op in history.operations if op.f == "enqueue" and op.node == previous.node)
-    return served.between(previous.ended_ns or 0, first_ns) <= _FINAL_AFTER_NS
+    return first_ns is not None and served.between(previous.ended_ns or 0, first_ns) <= _FINAL_AFTER_NS

@@ -15,8 +15,8 @@ def check_tokens(events):
     """Check a history written as tokens.
 
     `+1`, `?1`, `-1`: enqueuing job 1 succeeds, has an unknown outcome, or fails. `1`: job 1 is taken. `!`: a fault.
-    `.`: the final take finds the queue empty. `~`: three seconds pass without a response. `=`: pushes are
-    acknowledged for three seconds, and their jobs are taken.
+    `@1`: job 1 is taken at a node that gets no pushes. `.`: the final take finds the queue empty. `~`: three seconds
+    pass without a response. `=`: pushes are acknowledged for three seconds, and their jobs are taken.
     """
     sink = io.BytesIO()
     now_ns = 0
@@ -30,6 +30,8 @@ def check_tokens(events):
             recorder.fault("kill")
         elif event == "~":
             now_ns += 3 * 10**9
+        elif event[0] == "@":
+            recorder.ok(recorder.invoke(process, "take", key="jobs/queue", node="n2"), value=int(event[1:]))
         elif event[0] in "+?-":
             line = recorder.invoke(process, "enqueue", key="jobs/queue", value=int(event[1:]))
             if event[0] == "+":
@@ -53,6 +55,7 @@ def check_tokens(events):
         ("+1 ! ~ 1 ~ 1 .", []),
         ("+1 1 ~ ! 1 .", []),
         ("+1 1 = ! 1 .", ["repeated"]),
+        ("+1 @1 = ! 1 .", ["repeated"]),
         ("+1 +2 1 .", ["lost"]),
         ("+1 1 1 ! .", ["repeated"]),
         ("-1 1 2 .", ["unexpected", "unexpected"]),
