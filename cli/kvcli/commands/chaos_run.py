@@ -21,6 +21,7 @@ from kvcli.help.usage_errors import did_you_mean
 from kvcli.options import given_endpoints, global_options, output_mode, settings
 from kvcli.output import Mode
 from kvcli.parsing.seconds import Seconds
+from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
     from kvjepsen.run.plan import Plan
@@ -123,7 +124,7 @@ def check_scenario(name: str) -> None:
 @click.option("--nodes", type=click.IntRange(1, 15), help="Number of nodes.  [default: 3]")
 @click.option("--workload", "workloads", metavar="W,...", help="Workloads to run.  [default: all; 'help' lists them]")
 @click.option("--protocol", "--door", "protocols", metavar="P,...", help="http, redis, etcd.  [default: http]")
-@click.option("--nemesis", "faults", metavar="F,...", help="Faults to inject, 'none' or 'all'.  [default: 18 kinds]")
+@click.option("--nemesis", "faults", metavar="F,...", help="Faults to inject, 'none' or 'all'.  [default: 20 kinds]")
 @click.option(
     "--time",
     "seconds",
@@ -236,7 +237,7 @@ def _print_result(result: "RunResult") -> None:
     output.write_line("")
     output.write_line(
         f"{document['verdict']}: {operations['ok']:,} operations succeeded, {operations['fail']:,} were refused, "
-        f"{operations['info']:,} of unknown outcome, under {len(document['faults'])} faults"
+        f"{operations['info']:,} of unknown outcome, under {plural(len(document['faults']), 'fault')}"
     )
     if document["verdict"] == "passed":
         _print_untested(document)
@@ -501,7 +502,7 @@ def run_suite(scenarios: tuple[str, ...], rounds: int, seconds: float | None, ou
         operations = document["operations"]
         output.message(
             f"{len(done)} of {len(plans)}: {name}: {document['verdict']}, {operations['ok']:,} operations succeeded, "
-            f"{len(document['faults'])} faults"
+            f"{plural(len(document['faults']), 'fault')}"
         )
         for reason in _caveats(document):
             output.message(f"  {reason}")

@@ -1,6 +1,6 @@
 """Checks the outcomes of the requests that faults make themselves, at the moments that they bring about.
 
-A fault records each as an observation: {"probe": GUARDS or SURVIVAL, "what", "outcome"}.
+A fault records each as an observation: {"probe": GUARDS, SURVIVAL or RACES, "what", "outcome"}.
 """
 
 from collections.abc import Iterable
@@ -12,12 +12,14 @@ from kvjepsen.records import Observation
 
 GUARDS: Final = "guards"
 SURVIVAL: Final = "survival"
+RACES: Final = "races"
 
 GUARANTEES: Final = {
     GUARDS: "a request that would endanger data, or that its level cannot serve, is refused",
     SURVIVAL: "a write that was acknowledged just before a crash or a removal is there afterwards, at every level",
+    RACES: "a request that arrives during an expiry or an election gets a true response",
 }
-_VIOLATIONS: Final = {GUARDS: "not refused", SURVIVAL: "lost"}
+_VIOLATIONS: Final = {GUARDS: "not refused", SURVIVAL: "lost", RACES: "untrue"}
 
 Outcome = Literal["held", "broken", "undecided"]
 

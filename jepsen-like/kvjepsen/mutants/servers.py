@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
-from kvjepsen.mutants import Mutant, Patch
+from kvjepsen.mutants import Mutant, Patch, boundaries
 from kvjepsen.mutants.events import delivery_counts_as_acknowledged, webhook_never_retried
 from kvjepsen.mutants.expiry import (
     early_deadlines,
@@ -429,6 +429,12 @@ MUTANTS: Final[dict[str, tuple[Mutant, MutantSpec]]] = {
     "lost-tail": (lost_tail, MutantSpec(("register", "set", "counter"), ("kill-all",))),
     "lost-hints": (lost_hints, MutantSpec(("register",), ("kill-isolated",))),
     "unforced-removal": (unreachable_member_holds_nothing, MutantSpec(("register",), ("guards",))),
+    "half-healthy": (boundaries.removal_leaves_half, MutantSpec(("register",), ("guards",))),
+    "early-read": (boundaries.read_before_first_commit, MutantSpec(("register",), ("races",))),
+    "late-keepalive": (boundaries.keepalive_overtakes_expiry, MutantSpec(("register",), ("races",))),
+    "short-truncation": (boundaries.short_truncation_unrecorded, MutantSpec(("register",), ("idle-failover",))),
+    "unmarked-delete": (boundaries.absent_delete_unmarked, MutantSpec(("register",), ("lag",))),
+    "full-queue-skips": (boundaries.full_queue_skips, MutantSpec(("model",), ("kill",))),
     "two-leaders": (commit_without_followers, MutantSpec(("register", "set"), ("isolate-leader",))),
     "dirty-read": (dirty_read, MutantSpec(("register", "append"), ("kill",))),
     "double-apply": (session_retries_reapplied, MutantSpec(("counter", "register"), ("cut-clients", "kill-leader"))),

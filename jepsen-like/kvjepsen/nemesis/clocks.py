@@ -33,6 +33,7 @@ class _WallClockFault(ToggleFault):
         return await context.leader_or_minority()
 
     async def start(self, context: FaultContext, injection: Injection) -> None:
+        context.had_wrong_clocks = True
         offset_ms, rate = self.draw_skew(context)
         await self.skew(context, injection.nodes, offset_ms, rate)
         injection.detail = f"{offset_ms / 1_000:+.1f} s" if offset_ms else f"{rate - 1:+.0%}"

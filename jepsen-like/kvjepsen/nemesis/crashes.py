@@ -3,20 +3,24 @@
 import asyncio
 import time
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import ClassVar, Final
 
+from kvcluster import faults
 from kvcluster.supervisor import NotReady
 from kvjepsen.checking.probes import SURVIVAL
-from kvjepsen.nemesis.fault import Fault, FaultContext, Injection
+from kvjepsen.nemesis.fault import READY_S_MAX, Fault, FaultContext, Injection
 from kvjepsen.nemesis.filler import filling_log
 from kvjepsen.nemesis.survival import LastWrites
 from kvjepsen.run.capabilities import Requirement
 from kvjepsen.run.observer import in_thread
+from kvstore.errors import KvError, LocalError
 
 _FREEZE_S_MAX: Final = 120.0
 _POLL_S: Final = 0.02
 _WITHOUT_MAJORITY_S: Final = 0.3
+_SETTLING_S: Final = 0.2
+_UNREPLICATED_S: Final = 0.1
 _SYNCS_MAX: Final = 4  # enough to reach the end of the work that a new file begins
 
 
@@ -103,3 +107,48 @@ class KillIsolated(Fault):
                 await context.kill_at_once([target])
             await writes.restart_cut_off([target])
         await writes.check_healed()
+
+
+class IdleFailover(Fault):
+    """Deposes a leader with a single uncommitted entry, and kills it as soon as it has dropped that from its log.
+
+    Under load a leader has many such entries, and later writes hide what it has got wrong.
+    """
+
+    name = "idle-failover"
+    title = "the load pauses, the leader is cut off with one last write, and is killed once it has dropped it"
+    needs = frozenset({Requirement.PROCESSES, Requirement.LINKS})
+    nodes_min = 3
+    probes = (SURVIVAL,)
+
+    @asynccontextmanager
+    async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
+        leader = await context.leader()
+        target = context.rng.choice([name for name in context.names if name != leader])
+        others = context.others(target)
+        yield Injection([target], duration_s=0.0)
+
+        writes = LastWrites(context, others[:1], ("all",))
+        with context.pausing_load():
+            await self._depose_with_one_entry(context, target, others)
+            async with writes.writing():
+                await context.kill_at_once([target])
+        await writes.restart_cut_off([target])
+        await writes.check_healed()
+
+    async def _depose_with_one_entry(self, context: FaultContext, target: str, others: list[str]) -> None:
+        key = f"{context.new_prefix()}key"
+
+        # A new leader restarts the timers of leases, so for a second it appends no expiry.
+        async with context.client_of(others, READY_S_MAX) as client:
+            await context.insist(lambda: client.transfer_leader(target))
+        await asyncio.sleep(_SETTLING_S)
+
+        # The leader takes the write only if it does not notice the cut. Opening a session would be a second entry.
+        await in_thread(faults.stall, context.cluster.topology, context.links_of([target]))
+        async with context.client_of([target], _UNREPLICATED_S, sessions=False) as client:
+            with suppress(KvError, LocalError):
+                await client.put(key, b"dropped")
+
+        async with context.cut_off([target]), context.client_of(others, READY_S_MAX) as client:
+            await context.insist(lambda: client.put(key, b"kept"))

@@ -6,7 +6,7 @@ import random
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from enum import Enum
 from http import HTTPStatus
@@ -71,6 +71,8 @@ class FaultContext:
     - `overloads`: the upcoming heavy operations, with their sizes.
     - `memory_mib`: the memory limit of each node; 0 for none.
     - `founder`: the node with which the cluster began, or None if all nodes founded it.
+    - `had_wrong_clocks`: a fault has changed a wall clock.
+    - `load_allowed`: while it is clear, the workloads begin no operation.
     """
 
     def __init__(self, cluster: Cluster, rng: random.Random, progress: Progress = lambda line: None) -> None:
@@ -82,6 +84,8 @@ class FaultContext:
         self.overloads: Iterator[tuple[Operation, int]] = iter(())
         self.memory_mib = 0
         self.founder: str | None = None
+        self.had_wrong_clocks = False
+        self.load_allowed = asyncio.Event()
         self.held_disks = False
         self.has_fault_agent = False
         self.can_drop_packets = False
@@ -105,10 +109,10 @@ class FaultContext:
         """A client for the fault's own requests, to all nodes unless `endpoints` names some."""
         return AsyncClient(endpoints or self.cluster.topology.endpoints, timeout_s=timeout_s, tls=self.cluster.tls)
 
-    def client_of(self, names: Sequence[str], timeout_s: float, *, batching: bool = False) -> AsyncClient:
-        """A client that stays with these nodes, even if they are removed."""
+    def client_of(self, names: Sequence[str], timeout_s: float, **options: Any) -> AsyncClient:
+        """A client that stays with these nodes, even if they are removed. `options` are those of `AsyncClient`."""
         endpoints = [self.cluster.topology.node(name).http for name in names]
-        return AsyncClient(endpoints, timeout_s=timeout_s, tls=self.cluster.tls, discover=False, batching=batching)
+        return AsyncClient(endpoints, timeout_s=timeout_s, tls=self.cluster.tls, discover=False, **options)
 
     def new_prefix(self) -> str:
         """A prefix that no key has yet."""
@@ -143,6 +147,15 @@ class FaultContext:
             yield links
         finally:
             await in_thread(faults.heal, self.cluster.topology)
+
+    @contextmanager
+    def pausing_load(self) -> Iterator[None]:
+        """The workloads begin no operation during the block."""
+        self.load_allowed.clear()
+        try:
+            yield
+        finally:
+            self.load_allowed.set()
 
     async def kill_at_once(self, names: Sequence[str]) -> None:
         """Kill these nodes, at nearly the same moment. Raises NotReady if a node has exited by itself."""

@@ -9,6 +9,7 @@ from kvcluster.supervisor import NotReady
 from kvjepsen.checking.probes import GUARDS, Outcome
 from kvjepsen.nemesis.fault import READY_S_MAX, Fault, FaultContext, Injection
 from kvjepsen.run.capabilities import Requirement
+from kvjepsen.run.observer import in_thread
 from kvstore import errors, limits
 from kvstore.client import AsyncClient, txn
 from kvstore.client.transport import Request
@@ -238,7 +239,21 @@ async def _try_changes_of_members(context: FaultContext, client: AsyncClient, no
     outcomes = await demand_refusals(context, node, attempts)
     if "undecided" in outcomes:
         await asyncio.sleep(_CHANGE_S_MAX)  # the leader may still be at it, and would rightly agree once links return
+        outcomes.append(await _check_members(context, cut_off, view))
     return outcomes
+
+
+async def _check_members(context: FaultContext, cut_off: str, earlier_view: Mapping[str, Any]) -> Outcome:
+    """A change that leaves no majority is never committed, so it times out. But it holds from when it is appended."""
+    members = {member["name"] for member in earlier_view["members"]}
+    views = await in_thread(context.cluster.views)
+
+    for name in context.others(cut_off):
+        if (view := views[name]) and (shown := {member["name"] for member in view["members"]}) != members:
+            what = f"a change that has timed out, and has left the members {', '.join(sorted(shown))}"
+            context.record_probe(name, GUARDS, what, "broken")
+            return "broken"
+    return "undecided"
 
 
 @asynccontextmanager

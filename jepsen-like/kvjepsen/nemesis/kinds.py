@@ -3,7 +3,7 @@
 from typing import Final
 
 from kvjepsen.nemesis.clocks import ClockDrift, ClockJump, ClockSet, Reboot
-from kvjepsen.nemesis.crashes import CrashAfterSegment, CrashAfterSnapshot, KillIsolated
+from kvjepsen.nemesis.crashes import CrashAfterSegment, CrashAfterSnapshot, IdleFailover, KillIsolated
 from kvjepsen.nemesis.disks import BitFlip, DiskFull, SlowStorage, SlowSync, TornTail, WrongDisk
 from kvjepsen.nemesis.fault import Fault
 from kvjepsen.nemesis.guards import Guards
@@ -36,6 +36,7 @@ from kvjepsen.nemesis.processes import (
     RollingRestart,
     TransferLeadership,
 )
+from kvjepsen.nemesis.races import Races
 from kvjepsen.nemesis.webhooks import WebhookFault
 from kvjepsen.nemesis.workers import CutWorkers, KillWorkers, PauseWorkers
 
@@ -47,6 +48,7 @@ FAULTS: Final[dict[str, Fault]] = {
         KillAll(),
         KillStarting(),
         KillIsolated(),
+        IdleFailover(),
         CrashAfterSegment(),
         CrashAfterSnapshot(),
         CrashDuringInstallation(),
@@ -70,6 +72,7 @@ FAULTS: Final[dict[str, Fault]] = {
         WrongDisk(),
         Membership(),
         Guards(),
+        Races(),
         DiskFull(),
         MemoryFull(),
         Overload(),

@@ -13,6 +13,7 @@ from kvjepsen.nemesis import guards
 from kvjepsen.nemesis.crashes import freeze_after_new_file, wait_until_frozen
 from kvjepsen.nemesis.fault import FILLER_KEY, READY_S_MAX, Fault, FaultContext, Injection
 from kvjepsen.nemesis.filler import filling_log
+from kvjepsen.nemesis.overtaking import Overtaking
 from kvjepsen.nemesis.survival import LastWrites
 from kvjepsen.run.capabilities import Requirement
 from kvjepsen.run.observer import in_thread
@@ -28,7 +29,8 @@ _SNAPSHOTS_INSTALLED_METRIC: Final = "kv_snapshots_installed_total"
 class Lag(Fault):
     """Cuts off a follower until the others have dropped the log and the history that it lacks.
 
-    It stays alive, so the snapshot arrives at a node with watches, waiting requests and pending writes.
+    It stays alive, so the snapshot arrives at a node with watches, waiting requests and pending writes. Later
+    writes at the other nodes have superseded some of those.
     """
 
     name = "lag"
@@ -45,19 +47,21 @@ class Lag(Fault):
         others = context.others(target)
         installed = await context.metric(target, _SNAPSHOTS_INSTALLED_METRIC)
         writes = LastWrites(context, [target], ("one",))
+        overtaking = Overtaking(context, target, context.rng.choice(others))
 
         async with context.cut_off([target]) as links:
             injection = Injection([target], duration_s=0.0, cut_links=links)
             yield injection
 
             async with writes.writing():
-                await asyncio.sleep(context.rng.uniform(*self.duration_s))
+                await asyncio.gather(overtaking.write(), asyncio.sleep(context.rng.uniform(*self.duration_s)))
             index = await _compact_history(context, others)
             await _fill_until_log_begins_after(context, others, index)
             await self.before_snapshot(context, target)
 
         injection.effects.append(await self.follow_snapshot(context, target, installed))
         await writes.check_healed()
+        await overtaking.check_healed()
 
     async def before_snapshot(self, context: FaultContext, target: str) -> None:
         """Called just before the links of `target` return."""

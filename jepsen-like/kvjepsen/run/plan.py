@@ -34,6 +34,7 @@ SCENARIOS: Final = Path(__file__).parents[1] / "scenarios"
 DEFAULT_FAULTS: Final = (
     "kill-leader",
     "kill-isolated",
+    "idle-failover",
     "power",
     "crash-segment",
     "crash-snapshot",
@@ -48,6 +49,7 @@ DEFAULT_FAULTS: Final = (
     "lag",
     "membership",
     "guards",
+    "races",
     "slow-fsync",
     "transfer",
 )

@@ -473,6 +473,7 @@ class _PhaseRunner:
     def _new_fault_context(self, cluster: Cluster) -> FaultContext:
         context = FaultContext(cluster, random.Random(self._plan.seed), self._log)
         context.observe = self._recorder.observe
+        context.load_allowed = self._workload_context.load_allowed
         context.access = self._connectivity.access
         if own_nodes := self._record.own_nodes:
             context.held_disks = own_nodes.held_disks

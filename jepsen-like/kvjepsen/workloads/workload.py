@@ -88,6 +88,8 @@ class WorkloadContext:
         self.receiver: Receiver | None = None
         self.seed = seed
         self.stop = stop
+        self.load_allowed = asyncio.Event()  # a fault may clear it for a moment
+        self.load_allowed.set()
 
         self.counts: Counter[str] = Counter()  # of operations, by outcome
         self.last_revision = 0  # the highest that a write has returned
@@ -338,6 +340,7 @@ class Workload(ABC):
             worker = Worker(self.context, f"{self.name}-{number}", node, client, rng, redis, etcd)
 
             while not self.context.stop.is_set():
+                await self.context.load_allowed.wait()
                 await operation(worker)
                 await asyncio.sleep(rng.expovariate(1 / self._mean_pause_s))
 

@@ -51,7 +51,9 @@ def test_an_fsync_that_is_skipped_is_found_on_real_disks(mutant: str, tmp_path: 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("mutant", "check"), [("unforced-removal", "guards"), ("lost-hints", "survival")])
+@pytest.mark.parametrize(
+    ("mutant", "check"), [("unforced-removal", "guards"), ("lost-hints", "survival"), ("unmarked-delete", "survival")]
+)
 def test_faults_find_a_bug_with_their_own_requests(mutant, check, tmp_path):
     _, spec = MUTANTS[mutant]
     plan = Plan(workloads=spec.workloads, faults=spec.faults, seconds=3)
