@@ -26,6 +26,7 @@ _PORCUPINE_FUNCTIONS: Final = {":get": "read", ":put": "write", ":append": "appe
 _MEMBERS: Final = (":process", ":type", ":f", ":value", ":error", ":key", ":index", ":time")
 _OUT_OF_ORDER: Final = "the lines must be in the order of events, so logs cannot be joined one after the other"
 
+_DECIMAL: Final = re.compile(r"[0-9]+\.[0-9]*(?:[eE][-+]?[0-9]+)?")
 _EDN_START: Final = re.compile(r"\s*(;|[\[(]?\s*(\{|#[a-z]|$))")
 _TYPE: Final = "(?:invoke|ok|fail|info)"
 _NAMED_PROCESS: Final = rf":[a-z]\S*(?=\s+:{_TYPE}\s)"  # such as :nemesis
@@ -117,7 +118,9 @@ def _in_order(events: Iterator[_Event]) -> Iterator[_Event]:
                 raise ValueError(f":index is {event.position} after {last_position}: {_OUT_OF_ORDER}")
             last_position = event.position
 
-        if isinstance(event.time, int) and event.time >= 0 and not event.is_fault:
+        if isinstance(event.time, str) and _DECIMAL.fullmatch(event.time):  # the EDN reader leaves it as text
+            event = event._replace(time=float(event.time))
+        if isinstance(event.time, int | float) and event.time >= 0 and not event.is_fault:
             process = edn.as_text(event.process)
             if event.type == ":invoke":
                 running[process] = (event, latest)

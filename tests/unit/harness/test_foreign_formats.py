@@ -287,11 +287,15 @@ def timed_map(process, event, time):
     return f"{{:process {process}, :type {event}, :f :read, :value nil, :time {time}}}\n"
 
 
+def map_timed_in_seconds(process, event, time):
+    return timed_map(process, event, 1.7e9 + time / 1_000)
+
+
 def timed_log_line(process, event, time):
     return f"2025-01-01 10:00:01,{time:03}\tINFO\tjepsen.print: {process}\t{event}\t:read\tnil\n"
 
 
-@pytest.mark.parametrize("timed", [timed_map, timed_log_line])
+@pytest.mark.parametrize("timed", [timed_map, map_timed_in_seconds, timed_log_line])
 def test_joined_logs_are_refused_but_time_may_go_back_a_little(tmp_path, timed):
     def history(*spans):
         pairs = (timed(at, ":invoke", began) + timed(at, ":ok", ended) for at, (began, ended) in enumerate(spans))
