@@ -15,7 +15,7 @@ from kvjepsen.checking.labels import count_label
 from kvjepsen.records import ABSENT, FINAL, GONE, PENDING, UNMET, History, Operation
 from kvjepsen.report import markup, plots, timeline
 from kvjepsen.report.markup import Child, Html, join, printable, tag
-from kvjepsen.report.plots import latency_ms
+from kvjepsen.report.plots import has_latency, latency_ms
 from kvjepsen.report.results import Check, CheckVerdict, Counts, FaultRecord, FindingRecord, Results, Run, RunVerdict
 from kvstore.util.plurals import plural
 
@@ -87,7 +87,8 @@ def _verdict_reasons(run: Run) -> Iterator[Html]:
         message = f"{markup.name_list(results.not_applied)}. The nodes ran without the fault agent."
         yield tag("p", tag("strong", "Not tested: "), message, class_="reason")
     if results.verdict == "passed" and results.not_planned:
-        names = ", ".join(results.not_planned[: limits.REPORT_ROWS_MAX])
+        first, *others = results.not_planned[: limits.REPORT_ROWS_MAX]
+        names = [first, *(f", {name}" for name in others)]  # as one text, it would be cut short
         yield tag("p", tag("strong", "Faults not planned: "), names, class_="reason")
     if run.history_error is not None:
         yield tag("p", tag("strong", "Without history: "), run.history_error, class_="reason")
@@ -305,14 +306,22 @@ def _level_table(run: Run) -> Html | None:
         return None
 
     head = ["level", "served", "refused", "no outcome", "median wait", "99th percentile", "longest"]
-    note = markup.note("By level, an unmet condition counts as served, and so does a write at ONE with its receipt.")
+    note = markup.note(
+        "By level, an error that the request itself has caused counts as served, such as an unmet condition. So does "
+        "a write at ONE with its receipt."
+    )
     return join(markup.table(head, rows, "figures"), note)
 
 
 def _was_served(op: Operation) -> bool:
     if op.level == "one" and op.f != "read":
         return _one_outcome(op) in ("committed", "superseded", "open")
-    return op.outcome == "ok" or (op.outcome == "fail" and op.error in (UNMET, ABSENT, GONE))
+    if op.outcome != "fail":
+        return op.outcome == "ok"
+
+    # The workload `model` provokes errors. It records those that it can predict as its response.
+    is_response = isinstance(op.shown, dict) and "error" in op.shown
+    return is_response or op.error in (UNMET, ABSENT, GONE, "compacted")
 
 
 def _phase_table(run: Run) -> Html | None:
@@ -321,7 +330,7 @@ def _phase_table(run: Run) -> Html | None:
     for phase in phases:
         until = run.end_of(phase)
         started = [op for op in run.history.operations if op.t_ns is not None and phase.from_ns <= op.t_ns < until]
-        successes = [op for op in started if op.outcome == "ok"]
+        successes = [op for op in started if op.outcome == "ok" and has_latency(op)]
         succeeded = run.results.operations.ok_by_phase.get(phase.name)
         rows.append([phase.name, markup.statistic(succeeded), *_latency_percentiles(successes)])
 
@@ -472,6 +481,9 @@ def _section(anchor: str, title: str, *content: Child) -> Html:
 
 
 def _settings_section(results: Results) -> Html:
+    if results.changed_settings is None:
+        return markup.note("The run did not record that.")
+
     disks = markup.paragraph("Disks were held: a node that was killed lost all that it had not synced.")
     settings = results.changed_settings[: limits.REPORT_ROWS_MAX]
     rows = [[setting.name, f"{setting.value:,}", f"{setting.default:,}"] for setting in settings]

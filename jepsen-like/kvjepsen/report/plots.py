@@ -264,7 +264,7 @@ class Point(NamedTuple):
 
 def draw_latency(run: Run) -> Html:
     """Render the latency scatter plot, with labelled bars for the faults above it."""
-    latencies = [(op, latency_ms(op)) for op in run.history.operations]
+    latencies = [(op, latency_ms(op)) for op in run.history.operations if has_latency(op)]
     answered = [(op, latency) for op, latency in latencies if latency is not None]
     if not answered:
         return markup.note("No operation was answered, so there is no latency to draw.")
@@ -295,6 +295,11 @@ def draw_latency(run: Run) -> Html:
     unanswered = len(latencies) - len(answered)
     final_reads = sum(op.client == FINAL for op, _ in answered)
     return join(svg, legend(), _latency_caption(mark_count, len(answered), final_reads, unanswered))
+
+
+def has_latency(op: Operation) -> bool:
+    """Whether the client waited for `op` to end. A watch lasts until its client closes it."""
+    return op.f != "watch"
 
 
 def latency_ms(op: Operation) -> float | None:

@@ -138,7 +138,7 @@ class Results(msgspec.Struct):
     not_reached: list[str] = []  # the faults whose turn did not come before the run ended
     not_planned: list[str] = []  # the kinds of faults that the run was not asked to inject
     held_disks: bool = False
-    changed_settings: list[ChangedSetting] = []
+    changed_settings: list[ChangedSetting] | None = None  # None in the results of 0.20 and earlier
     not_applied: list[str] = []  # what the plan asked for, but nodes without the fault agent cannot do
     checks: list[Check] = []
     vacuous: list[str] = []  # the reasons why the run proves too little

@@ -11,10 +11,11 @@ import pytest
 
 from kvjepsen import limits, report
 from kvjepsen.formats import read_history
+from kvjepsen.nemesis import FAULTS as FAULT_KINDS
 from kvjepsen.records import FINAL, Observation, Recorder
 from kvjepsen.report.markup import Html, printable, statistic, tag
-from kvjepsen.report.page import _count_one_outcomes, _level_table, _settings_section, draw_verdict
-from kvjepsen.report.plots import Point, _downsample
+from kvjepsen.report.page import _count_one_outcomes, _level_table, _phase_table, _settings_section, draw_verdict
+from kvjepsen.report.plots import Point, _downsample, draw_latency
 from kvjepsen.report.results import BadResults, ChangedSetting, FindingRecord, read_run
 from kvjepsen.report.timeline import CompressedTimeAxis, _state_segments, select_window
 from tests.support.commands import kv
@@ -436,12 +437,51 @@ def test_refusals_and_waits_are_given_by_level(tmp_path):
     ]
 
 
+def test_errors_that_the_model_provokes_are_no_refusals_of_a_level(tmp_path):
+    directory = write_run(tmp_path, "stale")
+    with (directory / "history.jsonl").open("wb") as sink:
+        recorder = Recorder(sink, count(START_NS, 2_000_000).__next__)
+        for error, response in [
+            ("lease_not_found", {"error": "lease_not_found"}),
+            ("idempotency_conflict", {"error": "idempotency_conflict"}),
+            ("compacted", None),
+            ("no_quorum", None),
+        ]:
+            recorder.fail(recorder.invoke(1, "request", value={"call": "put"}, level="quorum"), error, value=response)
+
+    assert "writes at QUORUM 3 1 0" in " ".join(Page(_level_table(read_run(directory))).pieces)
+
+
+def test_the_time_for_which_a_watch_was_open_is_no_latency(tmp_path):
+    directory = write_run(tmp_path, "stale")
+    times = iter([START_NS, START_NS + 1_000_000, START_NS + 3_000_000, START_NS + 60 * 10**9])
+    with (directory / "history.jsonl").open("wb") as sink:
+        recorder = Recorder(sink, times.__next__)
+        watch = recorder.invoke(1, "watch", key="model/watches")
+        recorder.ok(recorder.invoke(2, "read", key="k"))
+        recorder.ok(watch)
+    run = read_run(directory)
+
+    assert "2.0 ms 2.0 ms 2.0 ms" in " ".join(Page(_phase_table(run)).pieces)
+    caption = " ".join(Page(draw_latency(run)).pieces)
+    assert "All 1 answered operation" in caption
+    assert "got no answer" not in caption
+
+
 def test_run_that_passed_names_the_faults_that_were_not_planned(tmp_path):
     run = read_run(write_run(tmp_path, "stale"))
     run.results.verdict = "passed"
-    run.results.not_planned = ["power", "reset"]
+    run.results.not_planned = list(FAULT_KINDS)
 
-    assert "Faults not planned: </strong>power, reset" in draw_verdict(run)
+    assert f"Faults not planned: </strong>{', '.join(FAULT_KINDS)}</p>" in draw_verdict(run)
+
+
+def test_report_claims_nothing_about_sizes_that_a_run_did_not_record(tmp_path):
+    results = read_run(write_run(tmp_path, "stale")).results  # like those of 0.20.0, which changed two
+
+    assert "did not record" in _settings_section(results)
+    results.changed_settings = []
+    assert "changed no size" in _settings_section(results)
 
 
 def test_report_says_how_the_nodes_differ_and_what_they_could_not_do(tmp_path):
