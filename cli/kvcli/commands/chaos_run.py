@@ -151,7 +151,7 @@ def check_scenario(name: str) -> None:
     "--sealed",
     is_flag=True,
     default=None,
-    help="Use production settings and encryption at rest.",
+    help="Use TLS, auth and encryption at rest.",
 )
 @click.option("--workers", type=click.IntRange(0), help="Worker processes of each node.  [default: 0]")
 @click.option("--memory-mib", type=click.IntRange(0), help="Memory limit of each node, for the nemesis overload.")
