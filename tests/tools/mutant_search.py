@@ -65,7 +65,7 @@ _SEARCHES: Final = {
     **dict.fromkeys(EVENT_MUTANTS, Search(may_find=_has_consumers)),
     **dict.fromkeys(EXPIRY_MUTANTS, Search("Violation: expired", lambda plan: plan.expiry, "expiry")),
     **dict.fromkeys(
-        ("stamps-ignored", "quorum-overtakes", "other-keys-overtake"),
+        ("stamps-ignored", "quorum-overtakes", "other-keys-overtake", "unmarked-delete"),
         Search("Violation: out of order", lambda plan: plan.order, "order"),
     ),
     "counted-votes": Search(may_find=lambda plan: len(plan.founders) > 3),

@@ -152,6 +152,7 @@ _LEVELS = {
         ("stamps-ignored", "quorum-overtakes", "other-keys-overtake"),
         Case("out of order", plan(_SLOW_COMMITS, order=True)),
     ),
+    "unmarked-delete": Case("out of order", plan(fault(1.2, 5.0, "isolate", "n3"), order=True)),
 }
 
 _REPETITIONS = {

@@ -6,10 +6,10 @@
 import asyncio
 import math
 import random
-from collections.abc import Container, Mapping, Sized
+from collections.abc import Container, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import count
+from itertools import count, product, starmap
 from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
@@ -60,13 +60,14 @@ class RequestSequence:
     """Consecutive requests of one client. They end after the first that has `failed`.
 
     `excuses` has, by the number of a write at ONE, the first request that was allowed to miss it, and why.
-    `first_term` is the lowest term of any node at `began_s`.
+    `first_term` is the lowest term of any node at `began_s`. If it `overtakes`, it does not wait for pending writes.
     """
 
     began_s: float
     first_term: int
     answered: list[Operation] = field(default_factory=list)
     failed: Operation | None = None
+    overtakes: bool = False
     excuses: dict[int, tuple[int, Excuse]] = field(default_factory=dict)
 
     @property
@@ -113,6 +114,9 @@ class OrderClient(SimWorkload):
         while self._cluster.time.now < _UNTIL_S:
             await asyncio.sleep(self._rng.uniform(0.05, 0.6))
             key = f"{self._name}/{next(self._numbers)}"
+            if self._moving and (route := self._overtaking_route()):
+                await self._overtake(key, route)
+                continue
             if self._rng.random() < _SHARE_OF_MARKERS:
                 await self._check_order_across_keys(key)
                 continue
@@ -124,6 +128,26 @@ class OrderClient(SimWorkload):
             self.sequences[key] = sequence
 
             self._check_responses(sequence)
+
+    def _overtaking_route(self) -> tuple[str, ...]:
+        """A node without a leader, whose writes at ONE stay pending, and one with a leader. Empty if there is none."""
+        nodes = {name: node for name in self._plan.nodes if (node := self._cluster.node(name)) is not None}
+        groups = [[name for name in nodes if (nodes[name].engine.leader is None) is alone] for alone in (True, False)]
+        return tuple(map(self._rng.choice, groups)) if all(groups) else ()
+
+    async def _overtake(self, prefix: str, route: Sequence[str]) -> None:
+        """Follow a write that stays pending with each kind of last write, on a key of its own.
+
+        The last write does not wait for the pending one, so only the final value can be judged.
+        """
+
+        async def overtake(function: str, level: str) -> None:
+            key = f"{prefix}/{function}-{level}"
+            requests = [(key, "write", "one"), (key, function, level)]
+            self.sequences[key] = await self._send(requests, names_pending=False, route=route)
+            self.sequences[key].overtakes = True
+
+        await asyncio.gather(*starmap(overtake, product(("write", "delete"), ("one", "quorum"))))
 
     def counts(self) -> Mapping[str, int]:
         return {"ordered": self.checked}
@@ -177,8 +201,10 @@ class OrderClient(SimWorkload):
                 lost_write = None if write.key in revisions else write
                 self._report(problem, sequence, lost_write)
 
-    async def _send(self, requests: list[tuple[str, str, str]], *, names_pending: bool) -> RequestSequence:
-        """Send each (key, function, level), until one fails.
+    async def _send(
+        self, requests: list[tuple[str, str, str]], *, names_pending: bool, route: Sequence[str] = ()
+    ) -> RequestSequence:
+        """Send each (key, function, level), until one fails. `route`, if given, has the node of each.
 
         With `names_pending`, a request at QUORUM carries the stamp of the last write at ONE that each node accepted.
         """
@@ -188,9 +214,9 @@ class OrderClient(SimWorkload):
         sequence = RequestSequence(began_s=cluster.time.now, first_term=min(self._terms(), default=0))
         pending: dict[str, Stamp] = {}
         home = rng.choice(nodes)
+        route = route or [rng.choice(nodes) if self._moving else home for _ in requests]
 
-        for key, function, level in requests:
-            name = rng.choice(nodes) if self._moving else home
+        for (key, function, level), name in zip(requests, route, strict=True):
             number = next(self._numbers)
             began_s = cluster.time.now
             value = {"write": number, "cas": [None, number]}.get(function)  # a cas is [old, new]; the rest have none
@@ -275,7 +301,7 @@ class OrderClient(SimWorkload):
         if write is None or sequence.last_write(before=write.i) is None:
             return False
         may_have_overtaken = any(first_excused <= write.i for first_excused, _ in sequence.excuses.values())
-        is_ordered_by_stamps = write.level == "one" or may_have_overtaken
+        is_ordered_by_stamps = write.level == "one" or sequence.overtakes or may_have_overtaken
         return Excuse.WRONG_CLOCKS.covers(is_ordered_by_stamps and self._have_clocks_been_wrong())
 
     def _have_clocks_been_wrong(self) -> bool:
