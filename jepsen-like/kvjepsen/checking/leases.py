@@ -14,12 +14,15 @@ requests: only short intervals between two acknowledged operations count. A QUOR
 - a leased key, once the cluster has served for `_LEASE_GRACE_NS` since the last keepalive, without a gap or a fault.
   Faults of wall clocks do not count, because they must not affect leases. But a leader with a wrong clock transfers
   leadership, and each new leader restarts the time to live; the grace period covers one such change.
+
+A key with a deadline may expire early if it has lived through a downtime, and a majority has had wrong wall clocks.
 """
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from kvjepsen.checking import wall_clocks
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.served_time import GAP_NS_MAX, ServedTime
 from kvjepsen.checking.verdict import Findings, Result, Verdict, first_findings
@@ -71,6 +74,13 @@ def check(history: History) -> Leases:
 def check_deadlines(history: History) -> Leases:
     """Check that no key with a time to live expired early or late. Each key is written once, by an `attach`."""
     served = ServedTime(op for op in history.operations if op.f == "attach")
+    wrong_from_ns = wall_clocks.majority_wrong_from_ns(history)
+    downtimes = wall_clocks.downtimes(history)
+
+    def may_be_early(put: Operation, read: Operation) -> bool:
+        read_ns = read.ended_ns or 0
+        had_downtime = any((put.t_ns or 0) <= ended_ns and began_ns <= read_ns for began_ns, ended_ns in downtimes)
+        return Excuse.EARLY_EXPIRY.covers(had_downtime and wrong_from_ns <= read_ns)
 
     def is_late(renewals: Sequence[Operation], read_ns: int) -> bool:
         (put,) = renewals
@@ -79,11 +89,15 @@ def check_deadlines(history: History) -> Leases:
             return False
         return not Excuse.NO_COMMITS.covers(served.between(put.ended_ns, read_ns) <= ttl_ns + _GRACE_NS)
 
-    return _check_expiry_times(history, is_late)
+    return _check_expiry_times(history, is_late, may_be_early)
 
 
-def _check_expiry_times(history: History, is_late: Callable[[Sequence[Operation], int], bool]) -> Leases:
-    """Check that no key expired early, or late according to the callback `is_late`.
+def _check_expiry_times(
+    history: History,
+    is_late: Callable[[Sequence[Operation], int], bool],
+    may_be_early: Callable[[Operation, Operation], bool] = lambda renewal, probe: False,
+) -> Leases:
+    """Check that no key expired early unless `may_be_early`, or late according to the callback `is_late`.
 
     `is_late` receives all attempts to put or renew a key, and the invocation time of the last read that still found the
     key.
@@ -105,7 +119,7 @@ def _check_expiry_times(history: History, is_late: Callable[[Sequence[Operation]
         for probe in probes:
             renewal = _covering_renewal(renewals, probe)
             checked += renewal is not None
-            if renewal is not None and _shows_expiry(probe):
+            if renewal is not None and _shows_expiry(probe) and not may_be_early(renewal, probe):
                 findings.add("too early", "a key expired before its time to live had passed", renewal, probe)
 
         attempts = [op for op in operations if op.f in ("attach", "keep")]

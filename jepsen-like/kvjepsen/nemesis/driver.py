@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 
 from kvcluster import faults
 from kvcluster.faults import NoProxies
+from kvjepsen.checking.wall_clocks import RESTARTED
 from kvjepsen.nemesis.fault import READY_S_MAX, EffectScope, Fault, FaultContext, Injection
 from kvjepsen.nemesis.kinds import FAULTS
 from kvjepsen.run.observer import in_thread
@@ -221,7 +222,7 @@ def _observed_effects(before: _ClusterState, after: _ClusterState, scope: Effect
         effects.append(f"{after.leader} leads instead of {before.leader or 'no leader'}")
     restarted = [name for name, pid in after.pids.items() if pid != before.pids.get(name)]
     if scope is not EffectScope.LINKS and restarted:
-        effects.append(f"restarted: {', '.join(restarted)}")
+        effects.append(RESTARTED + ", ".join(restarted))
     if scope is not EffectScope.NODES and after.resets > before.resets:
         effects.append(f"{after.resets - before.resets:,} connections reset")
     if scope is not EffectScope.NODES and after.held_bytes > before.held_bytes:

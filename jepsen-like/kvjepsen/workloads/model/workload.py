@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final
 
-from kvjepsen.checking import replay
+from kvjepsen.checking import replay, wall_clocks
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.replay.leases import EarlyExpiry
 from kvjepsen.records import ANY_NODE, History
@@ -29,7 +29,6 @@ _SIZES: Final = Sizes(ttls_s=(1.0, 1.0, 1.0, 1.5, 2.0, 90.0), value_bytes=(0,) *
 _VISITORS: Final = 3
 _CATCH_UP_S_MAX: Final = 60.0
 _LEVEL_OF_0_20: Final = 14
-_WALL_CLOCK_FAULTS: Final = ("clock-", "reboot")  # how their names begin
 
 
 class _AuthorizedTransport:
@@ -168,16 +167,5 @@ class Model(Workload):
 
     @staticmethod
     def checks(history: History) -> list[Check]:
-        return [make_check("model", replay.GUARANTEE, replay.check(history, _early_expiry(history)), history)]
-
-
-def _early_expiry(history: History) -> EarlyExpiry | None:
-    """From when on wrong wall clocks may end a time to live early: once a majority has had them."""
-    nodes = {op.node for op in history.operations} - {ANY_NODE}
-    wrong: set[str] = set()
-    for fault in history.faults:
-        if fault.f.startswith(_WALL_CLOCK_FAULTS):
-            wrong.update((fault.node or "").split(","))
-            if 2 * len(wrong) > len(nodes):
-                return EarlyExpiry(fault.t_ns or 0, Excuse.EARLY_EXPIRY)
-    return None
+        early = EarlyExpiry(wall_clocks.majority_wrong_from_ns(history), Excuse.EARLY_EXPIRY)
+        return [make_check("model", replay.GUARANTEE, replay.check(history, early), history)]

@@ -113,3 +113,25 @@ def test_only_repeated_leader_changes_excuse_a_late_lease(elected_s: tuple[int, 
         recorded.observations.append(Observation(1_000 * second, second * 10**9, "n1", {"term": term}))
 
     assert {finding.kind for finding in leases.check(recorded).findings} == found
+
+
+@pytest.mark.parametrize(
+    ("fault", "targets", "at_ms", "found"),
+    [
+        ("reboot", "n1,n2,n3", 5, set()),
+        ("reboot", "n1,n2", 5, {"too early"}),
+        ("kill-all", "n1,n2,n3", 5, {"too early"}),
+        ("reboot", "n1,n2,n3", -5, {"too early"}),
+        ("reboot", "n1,n2,n3", 28, {"too early"}),
+    ],
+)
+def test_only_a_downtime_with_wrong_clocks_excuses_an_early_deadline(fault, targets, at_ms, found):
+    reads = [read(None, began, began + 1) for began in (20, 22, 24)]
+    for number, operation in enumerate(reads):
+        operation.node = f"n{number + 1}"
+    recorded = history(ATTACH_OP, *reads)
+    effects = [f"restarted: {targets.replace(',', ', ')}"]
+    recorded.faults.append(FaultEvent(1, at_ms * 10**6, fault, targets, {"effects": []}))
+    recorded.faults.append(FaultEvent(2, (at_ms + 1) * 10**6, f"{fault} ends", targets, {"effects": effects}))
+
+    assert {finding.kind for finding in leases.check_deadlines(recorded).findings} == found
