@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from http import HTTPStatus
 from typing import Final
 
 from kvjepsen.nemesis.fault import (
@@ -165,30 +166,31 @@ class ExhaustDescriptors(ToggleFault):
 
     async def start(self, context: FaultContext, injection: Injection) -> None:
         await context.send_command(injection.nodes, descriptors=_FREE_DESCRIPTORS)
-        unanswered = 0
+        unserved = 0
         for name in injection.nodes:
-            unanswered += await _count_unserved_connections(context.cluster.topology.node(name).http_port)
-        if unanswered:
-            injection.effects.append(f"{unanswered} new connections were not served")
+            unserved += await _count_unserved_connections(context.cluster.topology.node(name).http_port)
+        if unserved:
+            injection.effects.append(f"{unserved} new connections were not served")
 
     async def stop(self, context: FaultContext, injection: Injection) -> None:
         await context.send_command(injection.nodes, descriptors=None)
 
 
 async def _count_unserved_connections(port: int) -> int:
-    """Open `_PROBE_CONNECTIONS` new connections, and return how many get no response."""
+    """Open `_PROBE_CONNECTIONS` new connections, and return how many get a refusal or no response."""
     opened: list[Connection] = []
-    unanswered = 0
+    unserved = 0
     try:
         for _ in range(_PROBE_CONNECTIONS):
             try:
                 connection = await Connection.open(port)
                 opened.append(connection)
-                await asyncio.wait_for(connection.request("GET", "/livez"), _RESPONSE_S_MAX)
+                response = await asyncio.wait_for(connection.request("GET", "/livez"), _RESPONSE_S_MAX)
+                unserved += response.status != HTTPStatus.OK
             except (OSError, EOFError, TimeoutError):
-                unanswered += 1
+                unserved += 1
     finally:
         for connection in opened:
             with suppress(OSError):
                 connection.close()
-    return unanswered
+    return unserved

@@ -216,8 +216,10 @@ class _ActiveFaults:
     def _limit_descriptors(self, spare: int | None) -> None:
         soft, hard = self._descriptors
         if spare is not None:
-            first_unused = max(int(name) for name in os.listdir("/dev/fd")) + 1
-            soft = min(soft, first_unused + spare)
+            # The limit bounds the numbers of new descriptors, and closed connections have left gaps between the used.
+            used = set(map(int, os.listdir("/dev/fd")))
+            unused = [number for number in range(max(used) + spare + 2) if number not in used]
+            soft = min(soft, unused[spare])
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
     def _limit_data(self, room: int | None) -> None:
