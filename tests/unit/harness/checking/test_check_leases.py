@@ -116,22 +116,26 @@ def test_only_repeated_leader_changes_excuse_a_late_lease(elected_s: tuple[int, 
 
 
 @pytest.mark.parametrize(
-    ("fault", "targets", "at_ms", "found"),
+    ("faults", "found"),  # each fault has its time in ms, its name, and how many of the four nodes it hits
     [
-        ("reboot", "n1,n2,n3", 5, set()),
-        ("reboot", "n1,n2", 5, {"too early"}),
-        ("kill-all", "n1,n2,n3", 5, {"too early"}),
-        ("reboot", "n1,n2,n3", -5, {"too early"}),
-        ("reboot", "n1,n2,n3", 28, {"too early"}),
+        ([(15, "reboot", 4)], set()),
+        ([(5, "clock-set", 3), (15, "kill-all", 4)], set()),
+        ([(5, "clock-set", 2), (15, "kill-all", 4)], {"too early"}),
+        ([(15, "kill-all", 4), (28, "clock-set", 3)], {"too early"}),
+        ([(5, "clock-set", 3), (28, "kill-all", 4)], {"too early"}),
+        ([(15, "reboot", 3)], {"too early"}),
+        ([(5, "reboot", 4)], {"too early"}),
     ],
 )
-def test_only_a_downtime_with_wrong_clocks_excuses_an_early_deadline(fault, targets, at_ms, found):
-    reads = [read(None, began, began + 1) for began in (20, 22, 24)]
+def test_only_a_downtime_with_wrong_clocks_excuses_an_early_deadline(faults, found):
+    reads = [read(None, began, began + 1) for began in (20, 22, 24, 26)]
     for number, operation in enumerate(reads):
         operation.node = f"n{number + 1}"
-    recorded = history(ATTACH_OP, *reads)
-    effects = [f"restarted: {targets.replace(',', ', ')}"]
-    recorded.faults.append(FaultEvent(1, at_ms * 10**6, fault, targets, {"effects": []}))
-    recorded.faults.append(FaultEvent(2, (at_ms + 1) * 10**6, f"{fault} ends", targets, {"effects": effects}))
+    recorded = history(op("attach", 30_000_000, (10, 11)), *reads)
+    for at_ms, fault, count in faults:
+        nodes = [operation.node for operation in reads[:count]]
+        effects = [] if fault == "clock-set" else [f"restarted: {', '.join(nodes)}"]
+        start = FaultEvent(1, at_ms * 10**6, fault, ",".join(nodes), {"effects": effects})
+        recorded.faults.extend([start, start._replace(t_ns=start.t_ns + 10**6, f=f"{fault} ends")])
 
     assert {finding.kind for finding in leases.check_deadlines(recorded).findings} == found
