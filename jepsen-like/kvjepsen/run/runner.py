@@ -57,6 +57,7 @@ from kvjepsen.workloads.workload import Check
 from kvstore import __version__
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import KvError, LocalError
+from kvstore.runtime import open_files
 from kvstore.util.install_hints import install_command
 from kvstore.util.tasks import Tasks
 
@@ -67,6 +68,7 @@ _QUIET_EXTENSION_S_MAX: Final = 10.0
 _BETWEEN_FAULTS_S: Final = (0.05, 0.5)
 _STATUS_INTERVAL_S: Final = 0.25
 _LAST_WRITE_S_MAX: Final = 20.0
+_OPEN_FILES: Final = 8_192  # the clients have hundreds of connections
 
 
 @dataclass
@@ -152,6 +154,7 @@ def run(
     if OVERLOAD in plan.faults:  # it is about a user's nodes, and held disks would add to their memory
         plan = msgspec.structs.replace(plan, held_disks=False, production_sizes=True)
     own_nodes = Nodes(plan, mutant, kv)
+    open_files.raise_limit(_OPEN_FILES)
 
     async def execute(cluster: Cluster | None, connectivity: _Connectivity) -> RunResult:
         probed = capabilities.probe(cluster, has_fault_agent=own_nodes.has_fault_agent)

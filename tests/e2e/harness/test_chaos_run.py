@@ -181,3 +181,14 @@ def test_external_cluster_gets_load_but_no_faults(kv_cluster: ClusterFactory, tm
     document = json.loads((tmp_path / "out" / RESULTS).read_text())
     assert (document["title"], document["scenario"]) == ("3 nodes, 2 workloads, no faults", None)
     assert document["command"].endswith(f" --endpoints {','.join(cluster.topology.endpoints)}")
+
+
+@pytest.mark.long
+@needs_many_open_files
+def test_run_raises_a_low_limit_of_open_files(tmp_path):
+    command = [sys.executable, "-m", "kvcli", "chaos", "run", "--time=3", "--nemesis=none", f"--out={tmp_path / 'out'}"]
+
+    done = subprocess.run(["sh", "-c", 'ulimit -Sn 24 && exec "$@"', "sh", *command], capture_output=True, text=True)
+
+    assert done.returncode == 0, done.stderr
+    assert "Too many open files" not in (tmp_path / "out" / HISTORY).read_text()
