@@ -35,7 +35,7 @@ def test_a_browser_shows_the_page(tmp_path: Path, kind: str) -> None:
     done = browse(page, tmp_path / "profile", "--dump-dom")
 
     shown = done.stdout.decode()
-    assert shown.count("<h2>") == (7 if kind == "stale" else 6)
+    assert shown.count("<h2>") == (8 if kind == "stale" else 7)
     assert shown.count("<svg") == page.read_text(encoding="utf-8").count("<svg")
     # The script has run: its policy let it, and it put a cursor into each of the three pictures with the run's time.
     assert len(re.findall(r'class="cursor"', shown)) == 3
