@@ -99,7 +99,9 @@ class Follower:
 
     async def run(self) -> None:
         """Continue after `revision`, until cancelled."""
+        loop = asyncio.get_running_loop()
         while True:
+            next_attempt_s = loop.time() + RETRY_PAUSE_S
             client = Client(self._name, self._clients.any_node() if self.node == ANY_NODE else self.node)
             watch = self._watch | {"from": self.revision + 1}
             with _recording(self._clients, client, watch) as delivery:
@@ -111,7 +113,8 @@ class Follower:
                 listing = await self._clients.list_keys(client)
                 self._delivery = Delivery(self._clients, until=listing.fields.get("revision") or self.revision)
             elif not delivery.is_full:
-                await asyncio.sleep(RETRY_PAUSE_S)
+                # A node that is cut off ends its watches every second. Its snapshot must not arrive during a pause.
+                await asyncio.sleep(next_attempt_s - loop.time())
 
     def give_up(self, problem: str) -> None:
         """Record that the follower has failed."""
