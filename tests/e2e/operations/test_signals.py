@@ -35,8 +35,10 @@ def test_a_node_that_is_stopped_while_it_starts_exits_with_0(tmp_path: Path, num
     command = [sys.executable, "-m", "kvcli", "serve", "--config", str(settings)]
 
     node = subprocess.Popen(command, env=environment(), cwd=tmp_path, stderr=subprocess.PIPE)
-    with node, settings.open("w"):  # returns once the node reads its settings
-        node.send_signal(number)
+    with node:
+        # Python handles a signal that arrives just before a blocking read only after it. So the pipe is closed.
+        with settings.open("w"):  # returns once the node reads its settings
+            node.send_signal(number)
         _, errors = node.communicate(timeout=60)
 
     assert (node.returncode, errors) == (0, b"")

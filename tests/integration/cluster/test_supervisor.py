@@ -227,7 +227,7 @@ def test_node_not_ready_in_time_is_reported_with_the_reason(directory: Path) -> 
 
     with pytest.raises(NotReady, match="n2 no leader is known") as raised:
         cluster.up(timeout_s=0.1)
-    assert "n1" not in str(raised.value)
+    assert "n1" not in str(raised.value).replace(str(directory), "")  # a temporary name is random
     assert raised.value.exit_code == 4
     assert states(cluster) == ["running", "running"]
 
