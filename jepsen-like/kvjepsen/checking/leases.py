@@ -97,8 +97,9 @@ def _check_expiry_times(
     is_late: Callable[[Sequence[Operation], int], bool],
     may_be_early: Callable[[Operation, Operation], bool] = lambda renewal, probe: False,
 ) -> Leases:
-    """Check that no key expired early unless `may_be_early`, or late according to the callback `is_late`.
+    """Check that no key expired early or late.
 
+    `may_be_early` receives a renewal and the request that found its key gone, and says whether that is excused.
     `is_late` receives all attempts to put or renew a key, and the invocation time of the last read that still found the
     key.
     """

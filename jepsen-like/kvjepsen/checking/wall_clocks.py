@@ -23,7 +23,7 @@ def majority_wrong_from_ns(history: History) -> int:
 
 
 def downtimes(history: History) -> list[tuple[int, int]]:
-    """The start and the end of each fault that has restarted all nodes, so that only wall clocks know the time."""
+    """The start and end times of each fault that restarted all nodes. A rolling restart counts too."""
     nodes = _nodes(history)
     began_ns: dict[str, int] = {}
     intervals = []
