@@ -26,10 +26,10 @@ CHECK_REDIS_STATES_MAX: Final = 200_000
 CHAOS_RUN_S_MAX: Final = 86_400
 CHAOS_RATE_HZ_MAX: Final = 10_000
 CHAOS_ATTACH_S_MAX: Final = 3.0
+CHAOS_OPEN_FILES: Final = 16_384  # the clients have a few hundred connections to each node
 
-# One heavy operation: its duration including setup, and the limits of the process that sends it.
+# One heavy operation: its duration including setup, and the priority of the process that sends it.
 OVERLOAD_S_MAX: Final = 600.0
-OVERLOAD_OPEN_FILES: Final = 8_192
 OVERLOAD_NICENESS: Final = 10
 
 # A run's report: limits on its input, its plots and the size of the page, however long the history is.

@@ -26,7 +26,7 @@ from kvjepsen.checking import wall_clocks
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.served_time import GAP_NS_MAX, ServedTime
 from kvjepsen.checking.verdict import Findings, Result, Verdict, first_findings
-from kvjepsen.records import FINAL, GONE, History, Operation
+from kvjepsen.records import FINAL, GONE, NEVER, History, Operation
 
 _GRACE_NS: Final = 2 * 10**9
 # Twice the workload's longest time to live (a leadership transfer leaves no gap in served time), plus `_GRACE_NS`.
@@ -74,13 +74,12 @@ def check(history: History) -> Leases:
 def check_deadlines(history: History) -> Leases:
     """Check that no key with a time to live expired early or late. Each key is written once, by an `attach`."""
     served = ServedTime(op for op in history.operations if op.f == "attach")
-    wrong_from_ns = wall_clocks.majority_wrong_from_ns(history)
-    downtimes = wall_clocks.downtimes(history)
+    downtimes = list(wall_clocks.inflated_downtimes(history))
 
     def may_be_early(put: Operation, read: Operation) -> bool:
-        read_ns = read.ended_ns or 0
-        had_downtime = any((put.t_ns or 0) <= ended_ns and began_ns <= read_ns for began_ns, ended_ns in downtimes)
-        return Excuse.EARLY_EXPIRY.covers(had_downtime and wrong_from_ns <= read_ns)
+        lived_through = (downtime for downtime in downtimes if (put.t_ns or 0) <= downtime.ended_ns)
+        early_from_ns = min((max(each.began_ns, each.inflated_ns) for each in lived_through), default=NEVER)
+        return Excuse.EARLY_EXPIRY.covers(early_from_ns <= (read.ended_ns or 0))
 
     def is_late(renewals: Sequence[Operation], read_ns: int) -> bool:
         (put,) = renewals

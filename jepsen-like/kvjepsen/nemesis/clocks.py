@@ -36,6 +36,7 @@ class _WallClockFault(ToggleFault):
         context.had_wrong_clocks = True
         offset_ms, rate = self.draw_skew(context)
         await self.skew(context, injection.nodes, offset_ms, rate)
+        injection.clocks = "ahead" if offset_ms > 0 or rate > 1 else "behind"
         injection.detail = f"{offset_ms / 1_000:+.1f} s" if offset_ms else f"{rate - 1:+.0%}"
         injection.effects.append(f"the clock of {', '.join(injection.nodes)} was wrong")
 
@@ -86,6 +87,7 @@ class Reboot(ClockSet):
     name = "reboot"
     title = "some or all nodes restart with a new monotonic clock and a wrong wall clock, later corrected"
     effect_scope = EffectScope.ANY
+    kills_together = True
 
     async def skew(self, context: FaultContext, names: list[str], offset_ms: float, rate: float) -> None:
         """Kill the nodes, and set the clocks of their next start."""

@@ -47,6 +47,7 @@ class _CrashAfterNewFile(Fault):
 
     needs = frozenset({Requirement.PROCESSES, Requirement.FAULT_AGENT})
     nodes_min = 1
+    kills_together = True
     probes = (SURVIVAL,)
     suffix: ClassVar[str]
 
@@ -123,8 +124,7 @@ class IdleFailover(Fault):
 
     @asynccontextmanager
     async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
-        leader = await context.leader()
-        target = context.rng.choice([name for name in context.names if name != leader])
+        target = await context.random_follower()
         others = context.others(target)
         yield Injection([target], duration_s=0.0)
 

@@ -19,8 +19,7 @@ from typing import Final, NamedTuple
 
 from kvcluster import faults
 from kvcluster.faults import NoProxies
-from kvjepsen.checking.wall_clocks import RESTARTED
-from kvjepsen.nemesis.fault import READY_S_MAX, EffectScope, Fault, FaultContext, Injection
+from kvjepsen.nemesis.fault import READY_S_MAX, ClockError, EffectScope, Fault, FaultContext, Injection
 from kvjepsen.nemesis.kinds import FAULTS
 from kvjepsen.run.observer import in_thread
 from kvstore.util.plurals import plural
@@ -41,6 +40,8 @@ class InjectedFault:
     to_ns: int = 0
     effects: list[str] = field(default_factory=list)
     cut_links: list[faults.Pair] = field(default_factory=list)
+    clocks: ClockError | None = None
+    downtime: bool = False  # whether all nodes are down at the same time
 
 
 class _ClusterState(NamedTuple):
@@ -151,6 +152,9 @@ class Nemesis:
         detail = ", ".join([*labels, injection.detail] if injection.detail else labels)
         record = InjectedFault(fault.name, fault.title, injection.nodes, detail, time.monotonic_ns())
         record.cut_links = injection.cut_links
+        record.clocks = injection.clocks
+        record.downtime = fault.kills_together and len(injection.nodes) == len(self._context.names)
+
         self.injected.append(record)
         self._context.progress(f"{fault.name} {detail}")
         self._on_fault(record)
@@ -222,7 +226,7 @@ def _observed_effects(before: _ClusterState, after: _ClusterState, scope: Effect
         effects.append(f"{after.leader} leads instead of {before.leader or 'no leader'}")
     restarted = [name for name, pid in after.pids.items() if pid != before.pids.get(name)]
     if scope is not EffectScope.LINKS and restarted:
-        effects.append(RESTARTED + ", ".join(restarted))
+        effects.append(f"restarted: {', '.join(restarted)}")
     if scope is not EffectScope.NODES and after.resets > before.resets:
         effects.append(f"{after.resets - before.resets:,} connections reset")
     if scope is not EffectScope.NODES and after.held_bytes > before.held_bytes:

@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, context
 from dataclasses import dataclass, field
 from enum import Enum
 from http import HTTPStatus
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final, Literal, TypeVar
 
 from kvcluster import faults, privileged, probe
 from kvcluster.faults import Pair
@@ -27,6 +27,7 @@ from kvstore.encryption.envelope import NO_KEYS
 from kvstore.errors import KvError, LocalError
 
 T = TypeVar("T")
+ClockError = Literal["ahead", "behind"]
 
 # Followers wait for 300 to 500 ms of silence before an election. Most faults need not outlast one.
 DURATION_S: Final = (0.2, 1.4)
@@ -175,6 +176,11 @@ class FaultContext:
         """Return a random node that is eligible as a target."""
         return self.rng.choice(self._eligible_nodes())
 
+    async def random_follower(self) -> str:
+        """Return a random node that does not lead."""
+        leader = await self.leader()
+        return self.rng.choice([name for name in self.names if name != leader])
+
     def random_minority(self) -> list[str]:
         """Return at least one random node, such that these and `affected_nodes` together are a minority."""
         minority_size = self.rng.randint(1, max(1, self._minority_max))
@@ -248,7 +254,8 @@ class FaultContext:
 class Injection:
     """One injection of a fault: the target nodes, a short description, and the effects that were observed.
 
-    `duration_s`, if set, replaces the default duration of this kind of fault. A partition sets `cut_links`.
+    `duration_s`, if set, replaces the default duration of this kind of fault. A partition sets `cut_links`, and a fault
+    of wall clocks sets `clocks`.
     """
 
     nodes: list[str]
@@ -256,6 +263,7 @@ class Injection:
     effects: list[str] = field(default_factory=list)
     duration_s: float | None = None
     cut_links: list[Pair] = field(default_factory=list)
+    clocks: ClockError | None = None
 
 
 class Fault(ABC):
@@ -271,6 +279,7 @@ class Fault(ABC):
     effect_scope: ClassVar[EffectScope] = EffectScope.ANY
     # Whether the fault destroys a node's disk, and with it the writes that only that node acknowledged at ONE.
     destroys_disk: ClassVar[bool] = False
+    kills_together: ClassVar[bool] = False  # whether all its targets are down at the same time
     needs_workers: ClassVar[bool] = False
     workload: ClassVar[str] = ""  # the workload that it requires; empty for any
     conflicts: ClassVar[tuple[str, ...]] = ()  # workloads that cannot run with it

@@ -42,8 +42,7 @@ class Lag(Fault):
 
     @asynccontextmanager
     async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
-        leader = await context.leader()
-        target = context.rng.choice([name for name in context.names if name != leader])
+        target = await context.random_follower()
         others = context.others(target)
         installed = await context.metric(target, _SNAPSHOTS_INSTALLED_METRIC)
         writes = LastWrites(context, [target], ("one",))

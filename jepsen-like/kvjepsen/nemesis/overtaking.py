@@ -42,14 +42,13 @@ class Overtaking:
         """Make each kind of write, of a key that `other` has and of one that it lacks."""
         context = self._context
         if context.had_wrong_clocks:  # they may reverse the order (docs/concepts/level-one.md)
+            context.record_probe(self._other, SURVIVAL, "overtaking writes, after a fault of wall clocks", "undecided")
             return
 
         # To the nodes, clients that share their stamps are one.
         stamped = StampedTransport(HttpTransport(context.cluster.tls))
         at_holder, at_other = (
-            AsyncClient(
-                [context.cluster.topology.node(name).http], timeout_s=_REQUEST_S_MAX, stamps=False, transport=stamped
-            )
+            context.client_of([name], _REQUEST_S_MAX, stamps=False, transport=stamped)
             for name in (self._holder, self._other)
         )
 

@@ -36,6 +36,7 @@ class PowerLoss(Fault):
     title = "power loss: unsynced data is gone, for one node, some, or all"
     needs = frozenset({Requirement.PROCESSES, Requirement.UNSYNCED})
     nodes_min = 1
+    kills_together = True
     probes = (SURVIVAL,)
 
     def __init__(self) -> None:

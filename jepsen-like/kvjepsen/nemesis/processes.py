@@ -33,6 +33,7 @@ class Kill(ToggleFault):
     name = "kill"
     title = "SIGKILL for a minority of the nodes, started again after a while"
     effect_scope = EffectScope.NODES
+    kills_together = True
     nodes_min = 1
 
     async def start(self, context: FaultContext, injection: Injection) -> None:
@@ -133,8 +134,7 @@ class TransferLeadership(Fault):
 
     @asynccontextmanager
     async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
-        leader = await context.leader()
-        target = context.rng.choice([name for name in context.names if name != leader])
+        target = await context.random_follower()
         injection = Injection([target], duration_s=0.0)
         yield injection
 

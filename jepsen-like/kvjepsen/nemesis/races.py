@@ -20,6 +20,7 @@ _LINK_DELAY_MS: Final = 100
 _LEASE_S: Final = 1.0
 _KEEPALIVE_OFFSETS_S: Final = tuple(ms / 1_000 for ms in range(-200, 200, 20))  # from the expected expiry
 _EXPIRY_COMMITTED_S: Final = 0.3
+_MARGIN_S: Final = 0.01  # nodes count time in whole milliseconds
 
 
 class Races(Fault):
@@ -39,36 +40,34 @@ class Races(Fault):
 
         try:
             await context.send_command(names, slow_sync_ms=list(_SYNC_MS))
-            await renew_while_expiring(context, context.random_node())
+            await _renew_while_expiring(context, context.random_node())
             await _read_from_new_leader(context)
         finally:
             await context.send_command(names, slow_sync_ms=[0, 0])
 
 
-async def renew_while_expiring(context: FaultContext, node: str) -> None:
+async def _renew_while_expiring(context: FaultContext, node: str) -> None:
     """Renew leases at `node` around their expiry. An acknowledged keepalive must hold for a whole time to live."""
 
     async def race(client: AsyncClient, offset_s: float) -> None:
-        lease = await client.grant(_LEASE_S)
-        await asyncio.sleep(_LEASE_S + offset_s)
-        renewed_until = time.monotonic() + _LEASE_S
-        if lease not in (await client.keep_alive(lease)).leases:
-            return
+        with suppress(KvError, LocalError):  # a request that fails proves nothing
+            lease = await client.grant(_LEASE_S)
+            await asyncio.sleep(_LEASE_S + offset_s)
+            renewed_until = time.monotonic() + _LEASE_S
+            if lease not in (await client.keep_alive(lease)).leases:
+                return
 
-        await asyncio.sleep(_EXPIRY_COMMITTED_S)
-        outcome: Outcome = "held"
-        try:
-            await client.lease_status(lease)
-        except LeaseNotFound:
-            outcome = "broken" if time.monotonic() < renewed_until - _LEASE_S / 100 else "undecided"
-        context.record_probe(node, RACES, f"a keepalive of the expiring lease {lease}, which ended anyway", outcome)
-
-    async def try_race(client: AsyncClient, offset_s: float) -> None:
-        with suppress(KvError, LocalError):
-            await race(client, offset_s)
+            await asyncio.sleep(_EXPIRY_COMMITTED_S)
+            outcome: Outcome = "held"
+            try:
+                await client.lease_status(lease)
+            except LeaseNotFound:
+                outcome = "broken" if time.monotonic() < renewed_until - _MARGIN_S else "undecided"
+            what = f"a keepalive of the expiring lease {lease}, which ended anyway"
+            context.record_probe(node, RACES, what, outcome)
 
     async with context.client_of([node], READY_S_MAX) as client:
-        await asyncio.gather(*(try_race(client, offset_s) for offset_s in _KEEPALIVE_OFFSETS_S))
+        await asyncio.gather(*(race(client, offset_s) for offset_s in _KEEPALIVE_OFFSETS_S))
 
 
 async def _read_from_new_leader(context: FaultContext) -> None:

@@ -17,6 +17,7 @@ from urllib.parse import quote
 from kvcluster import lifecycle
 from kvcluster.supervisor import NO_ENV, PROGRAM, Cluster
 from kvcluster.topology import HOST
+from kvjepsen import limits
 from kvjepsen.failover import Failover
 from kvjepsen.nemesis.fault import FaultContext, Injection, ToggleFault
 from kvjepsen.nemesis.network import Isolate
@@ -47,7 +48,6 @@ from kvstore.util.plurals import plural
 
 _REQUEST_TIMEOUT_S: Final = 1.0
 _READ_TIMEOUT_S: Final = 5.0
-_OPEN_FILES: Final = 16_384  # a trial has a few hundred connections to each live node at once
 
 
 def election_settings() -> dict[str, str]:
@@ -210,7 +210,7 @@ def real_cluster_factory(
     `mutant` names a bug to inject into the nodes, and `settings` has further variables for them. Entering the context
     raises SetupFailed unless they become healthy.
     """
-    open_files.raise_limit(_OPEN_FILES)
+    open_files.raise_limit(limits.CHAOS_OPEN_FILES)
     env = {**election_settings(), **settings}
     program = PROGRAM
     if mutant is not None:

@@ -28,7 +28,7 @@ async def _run(job: Job) -> float:
 def main() -> int:
     """The entry point."""
     job = msgspec.json.decode(sys.stdin.buffer.read(), type=Job)
-    raise_limit(limits.OVERLOAD_OPEN_FILES)
+    raise_limit(limits.CHAOS_OPEN_FILES)
     os.nice(limits.OVERLOAD_NICENESS)  # real clients would not take the processors of the nodes
     try:
         took_s = asyncio.run(_run(job))

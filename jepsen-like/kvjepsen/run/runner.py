@@ -33,7 +33,7 @@ import msgspec
 
 from kvcluster import lifecycle
 from kvcluster.supervisor import Cluster
-from kvjepsen import report
+from kvjepsen import limits, report
 from kvjepsen.checking import probes
 from kvjepsen.checking.excuses import counting_excuses
 from kvjepsen.checking.stability import OVERLOAD
@@ -68,7 +68,6 @@ _QUIET_EXTENSION_S_MAX: Final = 10.0
 _BETWEEN_FAULTS_S: Final = (0.05, 0.5)
 _STATUS_INTERVAL_S: Final = 0.25
 _LAST_WRITE_S_MAX: Final = 20.0
-_OPEN_FILES: Final = 8_192  # the clients have hundreds of connections
 
 
 @dataclass
@@ -154,7 +153,7 @@ def run(
     if OVERLOAD in plan.faults:  # it is about a user's nodes, and held disks would add to their memory
         plan = msgspec.structs.replace(plan, held_disks=False, production_sizes=True)
     own_nodes = Nodes(plan, mutant, kv)
-    open_files.raise_limit(_OPEN_FILES)
+    open_files.raise_limit(limits.CHAOS_OPEN_FILES)
 
     async def execute(cluster: Cluster | None, connectivity: _Connectivity) -> RunResult:
         probed = capabilities.probe(cluster, has_fault_agent=own_nodes.has_fault_agent)
@@ -554,6 +553,8 @@ class _PhaseRunner:
             "nodes": fault.nodes,
             "effects": fault.effects,
             "cut_links": fault.cut_links,
+            "clocks": fault.clocks,
+            "downtime": fault.downtime,
         }
         self._recorder.fault(f"{fault.fault} ends" if ended else fault.fault, description, ",".join(fault.nodes))
         self._status.fault = "" if ended else f"{fault.fault} {fault.detail}"

@@ -115,27 +115,36 @@ def test_only_repeated_leader_changes_excuse_a_late_lease(elected_s: tuple[int, 
     assert {finding.kind for finding in leases.check(recorded).findings} == found
 
 
-@pytest.mark.parametrize(
-    ("faults", "found"),  # each fault has its time in ms, its name, and how many of the four nodes it hits
-    [
-        ([(15, "reboot", 4)], set()),
-        ([(5, "clock-set", 3), (15, "kill-all", 4)], set()),
-        ([(5, "clock-set", 2), (15, "kill-all", 4)], {"too early"}),
-        ([(15, "kill-all", 4), (28, "clock-set", 3)], {"too early"}),
-        ([(5, "clock-set", 3), (28, "kill-all", 4)], {"too early"}),
-        ([(15, "reboot", 3)], {"too early"}),
-        ([(5, "reboot", 4)], {"too early"}),
-    ],
-)
-def test_only_a_downtime_with_wrong_clocks_excuses_an_early_deadline(faults, found):
+def fault(at_ms, nodes=4, *, clocks=None, downtime=False):
+    """The start and the end of a fault that hits some of four nodes for a millisecond."""
+    names = ",".join(f"n{number + 1}" for number in range(nodes))
+    start = FaultEvent(1, at_ms * 10**6, "fault", names, {"clocks": clocks, "downtime": downtime})
+    return [start, start._replace(t_ns=start.t_ns + 10**6, f="fault ends")]
+
+
+DOWNTIME = fault(15, downtime=True)
+EARLY_DEADLINES = {  # a key is written at 10 ms, and gone from 20 ms on
+    "ahead at the start": (fault(15, clocks="ahead", downtime=True), True),
+    "behind at the start": (fault(15, clocks="behind", downtime=True), False),
+    "behind before": (fault(5, 3, clocks="behind") + DOWNTIME, True),
+    "half behind before": (fault(5, 2, clocks="behind") + DOWNTIME, False),
+    "ahead before": (fault(5, clocks="ahead") + DOWNTIME, False),
+    "ahead after": (DOWNTIME + fault(18, 3, clocks="ahead"), True),
+    "behind after": (DOWNTIME + fault(18, clocks="behind"), False),
+    "ahead after the reads": (DOWNTIME + fault(28, clocks="ahead"), False),
+    "down after the reads": (fault(5, clocks="behind") + fault(28, downtime=True), False),
+    "down before the write": (fault(5, clocks="ahead", downtime=True), False),
+    "never all down": (fault(5, clocks="behind") + fault(15), False),
+}
+
+
+@pytest.mark.parametrize(("faults", "is_excused"), EARLY_DEADLINES.values(), ids=EARLY_DEADLINES)
+def test_only_a_downtime_that_clocks_inflate_excuses_an_early_deadline(faults, is_excused):
     reads = [read(None, began, began + 1) for began in (20, 22, 24, 26)]
     for number, operation in enumerate(reads):
         operation.node = f"n{number + 1}"
     recorded = history(op("attach", 30_000_000, (10, 11)), *reads)
-    for at_ms, fault, count in faults:
-        nodes = [operation.node for operation in reads[:count]]
-        effects = [] if fault == "clock-set" else [f"restarted: {', '.join(nodes)}"]
-        start = FaultEvent(1, at_ms * 10**6, fault, ",".join(nodes), {"effects": effects})
-        recorded.faults.extend([start, start._replace(t_ns=start.t_ns + 10**6, f=f"{fault} ends")])
+    recorded.faults.extend(faults)
 
-    assert {finding.kind for finding in leases.check_deadlines(recorded).findings} == found
+    found = {finding.kind for finding in leases.check_deadlines(recorded).findings}
+    assert found == (set() if is_excused else {"too early"})

@@ -1,4 +1,4 @@
-"""The nemesis driver holds each fault long enough for its effect to be observed. No cluster is started."""
+"""The nemesis driver holds each fault until it has an effect, and records it. No cluster is started."""
 
 import asyncio
 import random
@@ -13,6 +13,7 @@ import pytest
 from kvjepsen.nemesis import driver
 from kvjepsen.nemesis.driver import Nemesis
 from kvjepsen.nemesis.fault import EffectScope, Injection
+from kvjepsen.nemesis.kinds import FAULTS
 
 
 class _DelayFault:
@@ -22,6 +23,7 @@ class _DelayFault:
     title = "it takes longer"
     effect_scope = EffectScope.LINKS
     duration_s = (0.2, 0.2)
+    kills_together = False
 
     def __init__(self) -> None:
         self.lasted_s = 0.0
@@ -55,3 +57,13 @@ async def test_fault_starting_after_the_end_lasts_until_observable(monkeypatch: 
 
     assert fault.lasted_s >= 0.2
     assert record.effects
+
+
+@pytest.mark.parametrize(
+    ("name", "targets", "is_downtime"),
+    [("kill-all", 3, True), ("reboot", 3, True), ("reboot", 2, False), ("rolling", 3, False), ("clock-set", 3, False)],
+)
+def test_only_a_fault_that_kills_all_nodes_together_is_a_downtime(name, targets, is_downtime):
+    context = SimpleNamespace(names=["n1", "n2", "n3"], progress=lambda line: None)
+    record = Nemesis(context)._record_start(FAULTS[name], Injection(context.names[:targets]), "n1")
+    assert record.downtime is is_downtime
