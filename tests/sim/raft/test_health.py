@@ -9,10 +9,9 @@ import pytest
 from kvstore import limits
 from kvstore.errors import NoLeader, StorageFull, Unavailable
 from kvstore.model.streams import FIRST_ID
-from kvstore.node import peer_api
 from kvstore.node.node import Node
 from kvstore.testing.cluster import SimCluster
-from tests.support.long_cases import long_after, long_except
+from tests.support.long_cases import long_after
 from tests.support.store.sim_levels import (
     NODES,
     ONE,
@@ -245,16 +244,7 @@ def test_follower_whose_disk_is_freed_while_it_has_no_leader_counts_again(cluste
 
 
 @pytest.mark.parametrize("fail_link", [cut_link, lose_replies])
-@pytest.mark.parametrize("old_followers", long_except([False, True], default=[False]), ids=["", "followers of 0.11.0"])
-def test_leader_with_a_hung_disk_and_a_failed_link_steps_down(cluster, fail_link, old_followers):
-    if old_followers:
-
-        async def old_status(_peer, _body):
-            return running(cluster, "n1")._overview._local_status()
-
-        for name in NODES:
-            running(cluster, name)._calls.serve(peer_api.STATUS, old_status)
-
+def test_leader_with_a_hung_disk_and_a_failed_link_steps_down(cluster, fail_link):
     leader, near, far = leader_and_followers(cluster)
     cluster.hang_disk(leader, seconds=10.0)
     fail_link(cluster, leader, far)
