@@ -31,7 +31,7 @@ ENTRIES = 40  # the puts that make the log long
 ENTRY_S = 0.01  # the time to replay one entry
 
 # What differs between two runs: addresses of objects, times, and the position in the log.
-VARYING = re.compile(r"0x\w+|\d{6,}|\d+\.\d+|(left_ms|applied_index)=\d+")
+VARYING = re.compile(r"0x\w+|\d{6,}|\d+\.\d+|(left_ms=|_index=|'index': )\d+")
 
 # These describe the process as it is, or read no replicated state. Monitoring needs them during a replay.
 ABOUT_THE_NODE = re.compile(r"GET /(v1/(cluster|odds|reports.*|metrics/recent)|(?!v1/).*)$")
