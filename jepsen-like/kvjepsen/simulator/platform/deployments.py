@@ -42,6 +42,7 @@ from kvfleet.deploy.releases import (
     serving_target,
 )
 from kvfleet.deploy.reports import ProxyStatus
+from kvfleet.deploy.sealing import PrivateKey
 from kvfleet.host import assignments, host_keys, local_state, preparation, task_reports
 from kvfleet.host.assignments import AssignmentSync
 from kvfleet.process import ports, runner
@@ -53,6 +54,7 @@ from kvjepsen.simulator.platform.fleet import NODES, Hosts, Violation, simulatio
 from kvjepsen.simulator.platform.machines import LEASE_MARGIN_S, Machine, Process, SimRunner
 from kvjepsen.simulator.running.run import Result
 from kvstore.client import AsyncClient
+from kvstore.encryption.cipher import KEY_BYTES
 from kvstore.errors import KvError, LocalError
 from kvstore.raft.context import RaftSettings
 from kvstore.testing.loop import EPOCH_MS
@@ -418,11 +420,16 @@ async def _keys_mentioning(name: str, deployments: Deployments) -> list[str]:
     return [key.decode() for key, record in rows if name.encode() in key or name.encode() in record.value]
 
 
+def _host_key(path: str) -> PrivateKey:
+    """A key that depends only on the host's name, so that a seed repeats exactly."""
+    return PrivateKey(random.Random(Path(path).parent.name).randbytes(KEY_BYTES))
+
+
 @contextmanager
 def simulated_agents(seed: int, *writers: ModuleType) -> Iterator[Path]:
     """Like `simulation_directory`, and also stubs out host keys and system users."""
     with simulation_directory(seed, agents, local_state, host_keys, *writers) as directory, ExitStack() as stack:
-        stack.enter_context(mock.patch.object(host_keys, "load_or_create_key", return_value=None))
+        stack.enter_context(mock.patch.object(host_keys, "load_or_create_key", _host_key))
         stack.enter_context(mock.patch.object(preparation, "build_task"))
         stack.enter_context(mock.patch.object(AssignmentSync, "check_store", mock.AsyncMock()))
         yield directory
