@@ -2,7 +2,7 @@
 
 1. Every snapshot and every backup loads, to the digest that the nodes had at its index. This is checked in all runs.
 2. A node that reports no file with an old key runs and restarts without that key. Every rotation ends.
-3. A backup that a node has reported survives a power loss.
+3. A backup that a node has reported survives a power loss, and the removal of old ones leaves one.
 4. A node that has reported a damaged snapshot does not send it again.
 5. A copy of a data directory with a damaged file opens whole, or is refused.
 6. A cluster can be recovered from such copies (`recovery`).
@@ -25,6 +25,7 @@ from kvjepsen.simulator.workloads.base import FinalLog, SimWorkload
 from kvstore.encryption.envelope import Vault
 from kvstore.encryption.keys import PLAIN, KeyRing
 from kvstore.errors import CorruptData, LocalError, StorageFull
+from kvstore.model.lineage import founding
 from kvstore.node.backups import backup_schedule
 from kvstore.node.base.alarms import SNAPSHOT_DAMAGED
 from kvstore.node.base.directory import Bootstrap, DataDirectory, open_directory
@@ -204,6 +205,7 @@ class StorageRun(SimWorkload):
                 disk=disk,
                 schedule=schedule,
                 cluster_id=opened.identity.cluster_id,
+                founding=lambda: founding(node.machine.settings, node.machine.revision),
                 node=node.name,
                 backups=node.backups,
                 alarms=node.alarms,
