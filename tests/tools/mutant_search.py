@@ -25,8 +25,9 @@ BEYOND_RANDOM_SEARCH: Final = {
     "no-pre-vote",
     "delay-is-free",
     "all-at-read-index",
+    "downtime-by-leader-alone",  # after a downtime, the leader's clock must be ahead while another voter is absent
 }
-"""Random plans hardly ever find these. test_directed.py and test_all_reads.py catch them."""
+"""Random plans hardly ever find these. test_directed.py, test_mutants.py and test_all_reads.py catch them."""
 
 
 class Search(NamedTuple):
@@ -83,7 +84,6 @@ _SEARCHES: Final = {
     "frozen-reported-busy": _with_fault("Violation: a failed leader is not", "long-turn"),
     "hold-ignored": _with_fault("Violation: the held level has risen", "hold"),
     "downtime-uncounted": _with_fault("Violation: expired late", "blackout", "expiry"),
-    "downtime-by-leader-alone": _with_fault("Violation: expired early", "set-clock", "expiry"),
     "outage-forgotten": _with_fault("Violation: expired late", "outage", "expiry"),
     "member-by-name": Search("InvariantBroken", lambda plan: plan.shape.keeps_log),
     "joiner-founds": Search("InvariantBroken", lambda plan: plan.spares),
