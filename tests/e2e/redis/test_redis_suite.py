@@ -80,7 +80,8 @@ SKIPPED_TESTS = {
 
 @pytest.fixture(scope="module")
 def address(tmp_path_factory):
-    cluster = bring_up(tmp_path_factory.mktemp("suite") / "cluster", nodes=1, timeout_s=120, redis=True)
+    env = {"KV_REDIS_FLUSH_ALL": "true"}  # the suite begins each unit with FLUSHALL
+    cluster = bring_up(tmp_path_factory.mktemp("suite") / "cluster", nodes=1, timeout_s=120, env=env, redis=True)
     yield cluster.topology.node("n1").redis.split(":")
     cluster.kill("n1")
 
