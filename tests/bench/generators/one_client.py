@@ -290,6 +290,9 @@ def main() -> None:
 
     for line in sys.stdin:
         client, operation = line.split()
+        if client == "HTTP":  # a node closes an idle connection, and only the other clients then open a new one
+            drivers[client] = _DRIVERS[system][client](address)
+
         if operation == "clear":
             calls = [(drivers["Python"].clear, None)]
         else:
