@@ -105,8 +105,8 @@ if [ "${1:-}" = --openapi-generators ]; then
     command -v npm >/dev/null 2>&1 || install npm || exit 0
     . "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
     "$(find_python)" -m venv "$2"
-    "$2/bin/pip" install -q --no-compile openapi-python-client==0.29.1 openapi-generator-cli==7.26.0 urllib3 python-dateutil
-    npm install --prefix "$2" --ignore-scripts --no-audit --no-fund typescript@5
+    "$2/bin/pip" install -q --no-compile openapi-python-client==0.29.1 openapi-generator-cli==7.29.0 urllib3 python-dateutil
+    npm install --prefix "$2" --ignore-scripts --no-audit --no-fund typescript@7
     exit
 fi
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The set-up that every script shares: finds a Python, makes .venv, installs the locked versions and this project into it.
+# The set-up that every script shares: finds or downloads Python, makes .venv, installs the locked versions and this project into it.
 #
 #   . cluster/setup.sh
 #   setup_venv run        what kv needs                   (requirements.lock)
@@ -15,32 +15,31 @@
 
 KV_ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 KV_VENV=$KV_ROOT/.venv
+KV_PYTHONS=$KV_ROOT/.python
 
 say() { printf '%s\n' "$*" >&2; }
 
-is_new_enough() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; }
+is_new_enough() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 14))' >/dev/null 2>&1; }
 has_ensurepip() { "$1" -c 'import ensurepip, venv' >/dev/null 2>&1; }
+uv_requirement() { sed -n '/^uv==/,/[^\\]$/p' "$KV_ROOT/requirements-dev.lock"; }
 
-# Prints the first Python that is new enough, one that can make environments if there is any. The distribution's comes
-# first: it is built with all optimisations, while one that somebody compiled often is not, and runs at half its speed.
-find_python() {
-    local candidate usable=
-    for candidate in ${PYTHON:+"$PYTHON"} /usr/bin/python3 python3 python3.13 python3.12 python3.11 python3.14; do
-        is_new_enough "$candidate" || continue
-        if has_ensurepip "$candidate"; then
+# Prints the path of the first argument that is a Python which is new enough, and can make environments.
+first_usable() {
+    local candidate
+    for candidate in "$@"; do
+        if is_new_enough "$candidate" && has_ensurepip "$candidate"; then
             command -v "$candidate"
             return 0
         fi
-        usable=${usable:-$candidate}
     done
-    [ -z "$usable" ] || command -v "$usable"
+    return 1
 }
 
 # Says which Debian packages are missing and installs them when allowed to.
 install_debian() {
     local command="apt-get install -y $*"
     if ! command -v apt-get >/dev/null 2>&1; then
-        say "Missing: $*. Install Python 3.11 or newer with its venv module, then run this again."
+        say "Missing: $*."
         return 1
     elif [ "$(id -u)" -ne 0 ]; then
         say "Missing: $*. Run this, then try again:"
@@ -52,20 +51,41 @@ install_debian() {
     DEBIAN_FRONTEND=noninteractive $command >&2
 }
 
+# Downloads this version of Python into $KV_PYTHONS, with the locked uv. Any Python 3 with venv can install that.
+download_python() {
+    local version=$1 tools=$KV_PYTHONS/tools python=/usr/bin/python3
+    has_ensurepip "$python" || python=python3
+    if ! has_ensurepip "$python"; then
+        install_debian python3 python3-venv || return 1
+        python=/usr/bin/python3
+    fi
+
+    say "Python $version with venv was not found. Downloading it into $KV_PYTHONS ..."
+    "$python" -m venv --clear "$tools" >&2 &&
+        uv_requirement >"$tools/uv.lock" &&
+        "$tools/bin/python" -m pip install -qq --disable-pip-version-check --require-hashes -r "$tools/uv.lock" >&2 &&
+        "$tools/bin/uv" python install -q --system-certs --no-bin --install-dir "$KV_PYTHONS" "$version" >&2
+}
+
+# Prints the path of a Python of the version in .python-version, for which every library has a wheel. The system's
+# comes first: other users can run it, and it is built with all optimisations, which one that somebody compiled often
+# is not. A newer version comes last, because it needs a C compiler for lz4.
+find_python() {
+    local version
+    version=$(cat "$KV_ROOT/.python-version")
+
+    first_usable ${PYTHON:+"$PYTHON"} {/usr/bin/,/usr/local/bin/,}"python$version" && return 0
+    first_usable "$KV_PYTHONS/cpython-$version".*/bin/python3 && return 0
+    download_python "$version"
+    first_usable "$KV_PYTHONS/cpython-$version".*/bin/python3 python3 && return 0
+
+    say "Install Python $version with its venv module, then run this again."
+    return 1
+}
+
 make_venv() {
     local python
-    python=$(find_python)
-    if [ -z "$python" ]; then
-        install_debian python3 python3-venv || return 1
-        python=$(find_python)
-    elif ! has_ensurepip "$python"; then
-        install_debian "$("$python" -c 'import sys; print("python%d.%d-venv" % sys.version_info[:2])')" || return 1
-        python=$(find_python)
-    fi
-    if [ -z "$python" ] || ! has_ensurepip "$python"; then
-        say "No Python 3.11 or newer that can make a virtual environment was found."
-        return 1
-    fi
+    python=$(find_python) || return 1
     say "Making .venv with $("$python" --version 2>&1), $python (PYTHON=/path/to/python takes another) ..."
     "$python" -m venv --clear "$KV_VENV"
 }
@@ -79,7 +99,7 @@ stamp_of() {
 install_with_uv() {
     local pinned=$KV_VENV/uv.lock UV_SYSTEM_CERTS=1 UV_NATIVE_TLS=1
     export UV_SYSTEM_CERTS UV_NATIVE_TLS
-    sed -n '/^uv==/,/[^\\]$/p' "$KV_ROOT/requirements-dev.lock" >"$pinned"
+    uv_requirement >"$pinned"
     "$KV_VENV/bin/python" -m pip install -qq --require-hashes --no-compile -r "$pinned" >&2 &&
         "$KV_VENV/bin/uv" pip install -q --python "$KV_VENV/bin/python" --require-hashes -r "$KV_ROOT/$1" >&2 &&
         "$KV_VENV/bin/uv" pip install -q --python "$KV_VENV/bin/python" --no-deps --no-build-isolation -e "$KV_ROOT" >&2

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Sets up .venv if needed, then runs the checks and tests in stages. `./tests/run.sh --help` shows how to choose them.
-# Needs git and Python 3.11+ with venv, nothing else.
+# Needs git and Python 3 with venv, nothing else: if Python 3.14 is missing, it is downloaded.
 set -uo pipefail
 
 # The tests' processes share the modules that they compile, so the set-up need not compile every installed one.

@@ -17,8 +17,13 @@ jobs:
         with:
           fetch-depth: 0 # tests of upgrades build earlier releases from the history
           persist-credentials: false
-      - uses: actions/setup-python@v6 # for the last part of .ci/run; the others prefer the system's Python
+      - uses: actions/setup-python@v6 # the last part of .ci/run takes the newest, the others that of .python-version
         with:
-          python-version: "3.14"
+          python-version: |
+            3.15
+            3.14
+      - uses: actions/setup-node@v6
+        with:
+          node-version-file: tests/browser/package.json
       - run: sudo ./cluster/install-extras.sh --references
       - run: ./.ci/run
