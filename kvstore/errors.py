@@ -308,7 +308,7 @@ class Compacted(KvError):
     revision: int | None = None
 
     @classmethod
-    def at(cls, revision: int, detail: str) -> "Compacted":
+    def at(cls, revision: int, detail: str) -> Compacted:
         """The error for a read or watch that can start at `revision` instead."""
         error = cls(detail, read=True)
         error.revision = revision

@@ -6,7 +6,7 @@ Precedence: the option nearest to the command, then the `KV_*` variable, then KV
 
 import os
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
@@ -21,8 +21,6 @@ from kvstore.errors import KvError, LocalError
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Tls
 
-F = TypeVar("F", bound=Callable[..., Any])
-T = TypeVar("T")
 
 DEFAULT_TIMEOUT_S: Final = 5.0
 
@@ -44,7 +42,7 @@ class _GlobalOption(NamedTuple):
     parse: Callable[[str], Any]
 
 
-def global_options(command: F) -> F:
+def global_options[F: Callable[..., Any]](command: F) -> F:
     """Decorator: adds the options to a command or group."""
     for option in reversed(_COMMON):  # decorators apply from the bottom up
         add_option = click.option(
@@ -91,7 +89,7 @@ def given_endpoints() -> tuple[str, ...]:
     return settings().endpoints if _is_set("endpoints") else ()
 
 
-def run_with_client(action: Callable[["AsyncClient"], Coroutine[Any, Any, T]], *, anonymous: bool = False) -> T:
+def run_with_client[T](action: Callable[[AsyncClient], Coroutine[Any, Any, T]], *, anonymous: bool = False) -> T:
     """Run `action` with a client in a new event loop. `anonymous` sends no credentials. Availability errors get a
     diagnosis of which nodes are missing (kvcli.help.cluster_diagnosis).
     """
@@ -101,7 +99,7 @@ def run_with_client(action: Callable[["AsyncClient"], Coroutine[Any, Any, T]], *
     credentials = Credentials() if anonymous else options.credentials
     level = click.get_current_context().params.get("level")
 
-    async def run_and_diagnose(client: "AsyncClient") -> T:
+    async def run_and_diagnose(client: AsyncClient) -> T:
         try:
             return await action(client)
         except (KvError, LocalError) as error:
@@ -174,7 +172,7 @@ def _is_set(name: str) -> bool:
     return text is not None
 
 
-def _tls() -> "Tls | None":
+def _tls() -> Tls | None:
     cacert, cert, key = (_resolve(name, _path, default=None) for name in ("cacert", "cert", "key"))
     if cacert is None and cert is None and key is None:
         return None

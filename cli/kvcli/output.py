@@ -146,7 +146,7 @@ def deferring_output_errors() -> Iterator[None]:
         _defers_errors = before
 
 
-def write_acknowledgement(result: "WriteResult", mode: Mode) -> None:
+def write_acknowledgement(result: WriteResult, mode: Mode) -> None:
     """Print an acknowledged write: its revision and acknowledgements, or its receipt if it is pending."""
     if mode is Mode.JSON:
         write_json(result.to_json())
@@ -327,14 +327,14 @@ def _abandon(stream: IO[str]) -> None:
     os.close(nowhere)
 
 
-def write_drawn(picture: "RenderableType", width: int) -> None:
+def write_drawn(picture: RenderableType, width: int) -> None:
     """Print a rich renderable. `width` applies when the output is not a terminal."""
     drawn = io.StringIO()
     console(width, drawn).print(picture)
     write_bytes(drawn.getvalue().encode())
 
 
-def console(width: int, file: IO[str] | None = None) -> "Console":
+def console(width: int, file: IO[str] | None = None) -> Console:
     """A rich console for standard output, optionally buffered in `file`. `width` applies when the output is not a
     terminal.
     """
@@ -342,7 +342,7 @@ def console(width: int, file: IO[str] | None = None) -> "Console":
     from rich.segment import Segment
 
     class Plain(Console):
-        def render(self, renderable: "RenderableType", options: "ConsoleOptions | None" = None) -> Iterator[Segment]:
+        def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterator[Segment]:
             for segment in super().render(renderable, options):
                 yield segment if segment.control else segment._replace(text=visible(segment.text))
 

@@ -129,7 +129,7 @@ class _LeaderKiller(Progress):
             self.pause_s = time.monotonic() - self._killed_s
 
 
-async def _import_and_kill_leader(trials: "_TrialCluster", ledger: Ledger) -> tuple[list[bytes], InFlightWrites]:
+async def _import_and_kill_leader(trials: _TrialCluster, ledger: Ledger) -> tuple[list[bytes], InFlightWrites]:
     """Return the prefix of each pass of the import, and the puts without retries that were in flight at the kill."""
     tree = Tree(sysconfig.get_path("stdlib"), ["*.py"], skip_too_large=True)
     tree.files = [(path, relative) for path, relative in tree.files if not relative.startswith(_NOT_LIBRARY)]

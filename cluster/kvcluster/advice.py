@@ -4,14 +4,13 @@ If an error's advice has commands, running all of them in order removes the caus
 an alternative, or only shows more (`kv doctor`), belongs in the text.
 """
 
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.util.shell import shell_line
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-E = TypeVar("E", bound=BaseException)
 
 _ATTRIBUTE: Final = "kv_advice"
 
@@ -26,7 +25,7 @@ class Advice(NamedTuple):
         return f"{self.text}: {'; then: '.join(self.commands)}" if self.commands else self.text
 
 
-def advise(error: E, text: str, *commands: str) -> E:
+def advise[E: BaseException](error: E, text: str, *commands: str) -> E:
     """Add a line of advice to `error`, and return the error."""
     setattr(error, _ATTRIBUTE, [*advice_of(error), Advice(text, commands)])
     return error
@@ -38,11 +37,11 @@ def advice_of(error: BaseException) -> list[Advice]:
     return lines
 
 
-def cluster_command(directory: "Path", *words: str) -> str:
+def cluster_command(directory: Path, *words: str) -> str:
     """The shell line `kv cluster WORDS --dir DIRECTORY`."""
     return shell_line("kv", "cluster", *words, "--dir", directory)
 
 
-def connect_command(directory: "Path") -> str:
+def connect_command(directory: Path) -> str:
     """The shell line that connects a shell to the cluster in `directory`."""
     return f'eval "$({cluster_command(directory, "env")})"'

@@ -20,7 +20,7 @@ def kind_of(directory: Path) -> Kind | None:
     """The kind of cluster in `directory`; None if it has no readable cluster.json of either kind."""
     try:
         document = json.loads((directory / FILE_NAME).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
     match document:

@@ -171,7 +171,7 @@ class _ProxiedConnection:
 class _Endpoint(asyncio.Protocol):
     """One socket of a proxied connection. `flow` queues the data that is read from it."""
 
-    flow: "_ForwardingQueue"
+    flow: _ForwardingQueue
 
     def __init__(self, pipe: _ProxiedConnection) -> None:
         self.write_paused = True  # until it is connected

@@ -59,7 +59,7 @@ class DiskImage:
                     raise
                 time.sleep(_POLL_S)
 
-    def copy(self, path: Path) -> "DiskImage":
+    def copy(self, path: Path) -> DiskImage:
         """Copy the current content of the disk to a new image."""
         _run("cp", "--sparse=always", str(self.path), str(path))
         return DiskImage(path, self._size)

@@ -37,7 +37,7 @@ def readiness_error(node: NodeSpec, addresses: Collection[str], data_dir: Path |
         return f"{NO_RESPONSE} ({body.decode(errors='replace')})"
     try:
         return str(json.loads(body)["detail"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return f"responds with {status}: {body[:200].decode(errors='replace').strip()}"
 
 
@@ -46,7 +46,7 @@ def _is_node_of(data_dir: Path, view: dict[str, Any]) -> bool:
     try:
         stored = json.loads((data_dir / "identity.json").read_bytes())
         return (stored["cluster_id"], stored["name"]) == (view["cluster_id"], view["node"])
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return False
 
 
@@ -122,7 +122,7 @@ def _metrics(node: NodeSpec) -> str:
             return client.metrics()
     except (Unauthenticated, InvalidConfig) as error:
         raise Unauthenticated(f"{node.name} needs KV_USER and KV_PASSWORD, or KV_TOKEN: {error}", read=True) from None
-    except (KvError, LocalError):
+    except KvError, LocalError:
         return ""
 
 

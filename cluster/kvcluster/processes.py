@@ -146,7 +146,7 @@ def _read_stat(pid: int) -> _Stat | None:
         return _run_ps(pid)
     try:
         fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     return _Stat(state_letter=fields[0], started=int(fields[19]))  # fields 3 and 22 in proc(5)
 

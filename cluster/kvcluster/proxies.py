@@ -94,7 +94,7 @@ class Proxies:
             return list(self._links.values())
         try:
             return [self._links[source, target] for source, target in pairs]
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             raise ValueError(f"not links of this cluster: {pairs}") from None
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -107,7 +107,7 @@ class Proxies:
                     response = {"error": str(error)}
                 writer.write(json.dumps(response).encode() + b"\n")
                 await writer.drain()
-        except (ValueError, ConnectionError):
+        except ValueError, ConnectionError:
             pass  # the line is too long, or the client has disconnected
         finally:
             writer.close()

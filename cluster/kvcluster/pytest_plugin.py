@@ -59,7 +59,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 
 @pytest.fixture
-def kv_store(monkeypatch: pytest.MonkeyPatch) -> "Iterator[InProcessStore]":
+def kv_store(monkeypatch: pytest.MonkeyPatch) -> Iterator[InProcessStore]:
     """An empty store in this process. KV_ENDPOINTS points to it, and the other environment variables that clients read
     are unset.
     """

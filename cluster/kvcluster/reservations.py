@@ -32,7 +32,7 @@ def is_reserved(port: int) -> bool:
         record.unlink(missing_ok=True)
     except FileNotFoundError:
         record.unlink(missing_ok=True)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass
     return False
 
@@ -44,7 +44,7 @@ def reserving_cluster_file(port: int) -> Path | None:
             return None
         file = Path((_reservations_dir() / str(port)).read_text())
         return file if str(port) in file.read_text() else None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -5,7 +5,7 @@ They differ after `kv member add` and `kv member remove`. The directory keeps no
 
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from kvcluster import faults
 from kvcluster.advice import advise, cluster_command
@@ -15,7 +15,6 @@ from kvcluster.topology import Topology
 from kvstore.model.member_health import LOST_DATA, REMOVED_FROM_CLUSTER
 from kvstore.model.membership import majority
 
-E = TypeVar("E", bound=BaseException)
 Condition = State | Literal["stopped"]
 Change = Literal["add", "remove"]
 
@@ -193,7 +192,7 @@ class Roster:
         must = "must run with their data" if self.lost else "must run"
         return f"no majority: {self.voters_needed} of {len(self.voters)} voters {must}, not {len(self.voters_up)}"
 
-    def advise_repair(self, error: E, *, ignore: Collection[str] = ()) -> E:
+    def advise_repair[E: BaseException](self, error: E, *, ignore: Collection[str] = ()) -> E:
         """Add the advice that brings back all members but those to `ignore`, and return `error`."""
         return self.advise_start(error, [name for name in (*self.down, *self.refused) if name not in ignore])
 
@@ -209,7 +208,7 @@ class Roster:
         forced = cluster_command(self.topology.directory, change, name, "--force")
         advise(error, f"otherwise, give up any writes at level one that only {name} held", forced)
 
-    def advise_start(self, error: E, names: Collection[str]) -> E:
+    def advise_start[E: BaseException](self, error: E, names: Collection[str]) -> E:
         """Add the advice that makes these nodes running members, and return `error`."""
         directory = self.topology.directory
         if self.cut_links:

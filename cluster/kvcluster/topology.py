@@ -94,7 +94,7 @@ class NodeSpec:
     http_port: int
     peer_port: int
     redis_port: int | None = None
-    tls: "Certificates | None" = None
+    tls: Certificates | None = None
     etcd_port: int | None = None
 
     @property
@@ -128,7 +128,7 @@ class NodeSpec:
         """All ports that the node listens on."""
         return [port for port in (self.http_port, self.peer_port, self.redis_port, self.etcd_port) if port is not None]
 
-    def with_ports(self, moves: Mapping[int, int]) -> "NodeSpec":
+    def with_ports(self, moves: Mapping[int, int]) -> NodeSpec:
         """This node, with each port that is a key of `moves` replaced by its value."""
         return replace(
             self,
@@ -173,7 +173,7 @@ class Topology:
         redis: bool = False,
         etcd: bool = False,
         tls: bool = False,
-    ) -> "Topology":
+    ) -> Topology:
         """Choose names and free ports for `count` new nodes (1..15) in `directory`, without writing anything. `redis`
         and `etcd` add those listeners; `tls` enables TLS on all listeners.
         """
@@ -200,7 +200,7 @@ class Topology:
         return cls(directory.absolute(), secrets.token_hex(8), nodes, links)
 
     @classmethod
-    def load(cls, directory: Path) -> "Topology":
+    def load(cls, directory: Path) -> Topology:
         """Read the topology of the cluster in `directory`. Raises BadClusterDirectory."""
         if folders.kind_of(directory) == "hosts":
             error = BadClusterDirectory(
@@ -213,7 +213,7 @@ class Topology:
         path = directory / FILE_NAME
         try:
             document = json.loads(path.read_bytes())
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             raise BadClusterDirectory(f"{directory} holds no cluster (no {FILE_NAME} in it)") from None
         except (OSError, ValueError) as error:
             raise BadClusterDirectory(f"{path} cannot be read: {error}") from error
@@ -380,7 +380,7 @@ def _candidate_ports() -> list[int]:
     """
     try:
         low, high = (int(word) for word in _EPHEMERAL_RANGE_FILE.read_text().split())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         low, high = _EPHEMERAL_RANGE_DEFAULT
     pool = [port for port in range(_PORT_MIN, _PORT_MAX + 1) if not low <= port <= high]
     # The largest cluster needs about MEMBERS_MAX**2 ports, mostly for links. The rest replace those that are taken.

@@ -199,7 +199,7 @@ class Fleet:
                     await self._apply_events(stream)
                 finally:
                     stream.close()
-            except (AttemptFailed, KvError, LocalError, ValueError):
+            except AttemptFailed, KvError, LocalError, ValueError:
                 await asyncio.sleep(_RETRY_S)
 
     async def _apply_events(self, stream: Stream) -> None:

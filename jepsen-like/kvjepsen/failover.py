@@ -152,7 +152,7 @@ class Failover:
             begun = time.monotonic()
             try:
                 await client.put(key, _VALUE, timeout_s=self._attempt_s * random.uniform(0.5, 1))
-            except (KvError, LocalError):
+            except KvError, LocalError:
                 await asyncio.sleep(RETRY_S)
                 continue
 
@@ -214,7 +214,7 @@ class _OrdinaryClient:
             begun = time.monotonic()
             try:
                 await client.put(key, _VALUE)
-            except (KvError, LocalError):
+            except KvError, LocalError:
                 await asyncio.sleep(RETRY_S)
                 continue
 

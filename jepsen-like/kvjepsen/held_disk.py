@@ -13,6 +13,7 @@ entirely; for partial loss, see `TornTail` in `nemesis/disks.py` and the simulat
 Install a mutant after this layer, so that a mutant which skips an fsync skips this layer's sync.
 """
 
+import builtins
 import errno
 import functools
 import itertools
@@ -21,14 +22,13 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.storage.disk import OsDisk, OsFile
 from kvstore.util import file_calls
 
 ENV_VARIABLE: Final = "KV_HELD_DISK"
 
-T = TypeVar("T")
 
 _HIDDEN_PREFIX: Final = ".held-"
 _SYNC_S: Final = 0.001  # other threads go on meanwhile. The page cache counts as durable, so no real sync is needed
@@ -103,7 +103,7 @@ class _DirectoryBuffer:
             if name.startswith(_HIDDEN_PREFIX):
                 os.unlink(os.path.join(directory, name))
 
-    def list(self) -> "list[str]":
+    def list(self) -> builtins.list[str]:
         on_disk = {name for name in os.listdir(self.directory) if not name.startswith(_HIDDEN_PREFIX)}
         removed = {name for name, real in self.real.items() if real is None}
         added = {name for name, real in self.real.items() if real is not None}
@@ -273,7 +273,7 @@ def install() -> None:
         setattr(owner, name, locks_by_itself)
 
 
-def _with_lock(lock: threading.RLock, function: Callable[..., T]) -> Callable[..., T]:
+def _with_lock[T](lock: threading.RLock, function: Callable[..., T]) -> Callable[..., T]:
     """Wrap `function` so that it runs under `lock`."""
 
     @functools.wraps(function)

@@ -153,7 +153,7 @@ class History:
             keys.setdefault(operation.key, []).append(operation)
         return keys
 
-    def select(self, keep: Callable[[Operation], bool]) -> "History":
+    def select(self, keep: Callable[[Operation], bool]) -> History:
         """Return the history with only the operations that `keep` accepts, such as those of one workload."""
         return History([op for op in self.operations if keep(op)], self.faults, self.observations)
 

@@ -98,7 +98,7 @@ class Caller(NamedTuple):
     outlasts_rotations: bool = False
     """Whether it stays valid when its signing key is rotated out; see `lasting`."""
 
-    def lasting(self) -> "Caller":
+    def lasting(self) -> Caller:
         """This caller for an open stream, which counts as a use of a sliding token and outlasts rotations of the
         signing key. A fixed lifetime and revocations still apply.
         """

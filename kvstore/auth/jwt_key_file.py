@@ -7,8 +7,6 @@ removed without a restart, and several are valid at a time. A file that has beco
 previous keys stay in force.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Mapping

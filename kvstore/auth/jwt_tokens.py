@@ -4,8 +4,6 @@ A token names its key (`kid`), user (`sub`), audience (`aud`) and expiry (`exp`)
 key decides the algorithm, never the token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
@@ -97,5 +95,5 @@ def read_jwt(text: str, keys: Mapping[str, Key], audience: str) -> Claims:
         return Claims(str(claims["sub"]), float(claims["exp"]))  # a number may be larger than any float
     except jwt.PyJWTError as error:
         raise BadToken(f"the token is not valid ({type(error).__name__})") from None
-    except (ValueError, TypeError, RecursionError, OverflowError):
+    except ValueError, TypeError, RecursionError, OverflowError:
         raise BadToken("the token is malformed") from None

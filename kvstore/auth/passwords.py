@@ -11,13 +11,10 @@ import secrets
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from struct import Struct
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore import limits
 from kvstore.errors import BadRequest, Overloaded
-
-T = TypeVar("T")
-
 
 _VERSION: Final = 1
 _LOG2_N: Final = 14
@@ -89,7 +86,7 @@ class Passwords:
         """A value by which this process can recognize `secret` without keeping it."""
         return hmac.digest(self._key, secret.encode("utf-8", "surrogatepass"), "sha256")
 
-    async def _run(self, work: Callable[[], T]) -> T:
+    async def _run[T](self, work: Callable[[], T]) -> T:
         if self._waiting >= limits.PASSWORDS_WAITING_MAX:
             raise Overloaded("too many passwords are being checked already", retry_after_s=1.0)
         if self._workers is None:

@@ -10,8 +10,6 @@ The expiry of a *sliding* token is postponed whenever it is used (`kvstore.node.
 clients expect. Its JSON is followed by a newline.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hmac
@@ -65,7 +63,7 @@ def read_token(text: str, keys: Sequence[tuple[int, bytes]]) -> ShortToken:
         payload = _decode_base64(body.removeprefix(PREFIX))
         number, user, since, expires_s = json.loads(payload)
         presented_mac = _decode_base64(mac)
-    except (ValueError, binascii.Error, RecursionError, TypeError):
+    except ValueError, binascii.Error, RecursionError, TypeError:
         raise BadToken("the token is malformed") from None
     if not (type(number) is type(since) is type(expires_s) is int and type(user) is str):
         raise BadToken("the token is malformed")

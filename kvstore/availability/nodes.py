@@ -7,7 +7,7 @@ loss of 1e-30 is as exact as one of 0.3, while 1 - 1e-30 is 1.
 import math
 from enum import StrEnum
 from functools import lru_cache
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,7 +15,6 @@ from numpy.typing import NDArray
 from kvstore.limits import ODDS_NODES_MAX
 
 # A probability: one, or an array of them; the result has the same shape.
-P = TypeVar("P", float, NDArray[np.float64])
 
 YEAR_S: Final = 31_557_600.0  # a Julian year, 365.25 days
 LEVELS: Final = ("one", "quorum", "all")
@@ -38,7 +37,7 @@ def majority(n: int) -> int:
     return n // 2 + 1
 
 
-def documented_survival(n: int, p: P) -> P:
+def documented_survival[P: (float, NDArray[np.float64])](n: int, p: P) -> P:
     """1 - sum C(n,k) p^k (1-p)^(n-k), k = majority..n: the chance that fewer than a majority *fail*.
 
     From section 2.1 of "Cloud Infrastructure Industry Architecture Analysis".
@@ -47,12 +46,12 @@ def documented_survival(n: int, p: P) -> P:
     return _chance(n, range(majority(n)), p)
 
 
-def documented_failure(n: int, p: P) -> P:
+def documented_failure[P: (float, NDArray[np.float64])](n: int, p: P) -> P:
     """1 - `documented_survival`, without cancellation: the chance that a majority fails."""
     return _chance(n, range(majority(n), n + 1), p)
 
 
-def raft_survival(n: int, p: P) -> P:
+def raft_survival[P: (float, NDArray[np.float64])](n: int, p: P) -> P:
     """sum C(n,k) p^k (1-p)^(n-k), k = 0..(n-1)//2: the chance that a majority is *alive*, which is what Raft needs.
 
     Source: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm" (2014), section 5.1.
@@ -60,12 +59,12 @@ def raft_survival(n: int, p: P) -> P:
     return level_availability("quorum", n, p)
 
 
-def raft_failure(n: int, p: P) -> P:
+def raft_failure[P: (float, NDArray[np.float64])](n: int, p: P) -> P:
     """1 - `raft_survival`, without cancellation: the chance that half of the nodes or more fail."""
     return level_unavailability("quorum", n, p)
 
 
-def overstatement(n: int, p: P) -> P:
+def overstatement[P: (float, NDArray[np.float64])](n: int, p: P) -> P:
     """`documented_survival` - `raft_survival`: C(n,n/2) (p(1-p))^(n/2) for even n, 0 for odd n.
 
     It is the chance that exactly half of the nodes fail: no majority has failed, and none is alive.
@@ -75,7 +74,7 @@ def overstatement(n: int, p: P) -> P:
     return _chance(n, exactly_half, p)
 
 
-def level_availability(level: str, n: int, p: P, client: Client = Client.EVERY) -> P:
+def level_availability[P: (float, NDArray[np.float64])](level: str, n: int, p: P, client: Client = Client.EVERY) -> P:
     """The chance that a request at `level` ("one", "quorum", "all") is served while each node is down with chance p.
 
     A client that tries every node needs 1, a majority, or n nodes alive: 1 - p^n, `raft_survival`, (1-p)^n.
@@ -88,7 +87,7 @@ def level_availability(level: str, n: int, p: P, client: Client = Client.EVERY) 
     return (1 - p) * _chance(n - 1, range(spare + 1), p)
 
 
-def level_unavailability(level: str, n: int, p: P, client: Client = Client.EVERY) -> P:
+def level_unavailability[P: (float, NDArray[np.float64])](level: str, n: int, p: P, client: Client = Client.EVERY) -> P:
     """1 - `level_availability`, without cancellation."""
     spare = n - nodes_needed(level, n)
     if client is Client.EVERY:
@@ -146,7 +145,7 @@ def nodes_needed(level: str, n: int) -> int:
     return needed
 
 
-def _chance(n: int, failures: range, p: P) -> P:
+def _chance[P: (float, NDArray[np.float64])](n: int, failures: range, p: P) -> P:
     """sum C(n,k) p^k (1-p)^(n-k) over k in `failures`, for each p; relative error below 1e-12.
 
     The smaller of the two tails is the one that is summed. Powers are taken of the mantissas only and the exponents

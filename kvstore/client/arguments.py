@@ -42,7 +42,7 @@ def seconds(name: str, duration: Duration) -> float:
         return duration.total_seconds()
     try:
         number = duration if type(duration) in (int, float) else float(duration)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise TypeError(f"'{name}' must be a number of seconds or a timedelta, not {_described(duration)}") from None
     if math.isnan(number):
         raise InvalidArgument(f"'{name}' must be a number of seconds, not nan")
@@ -115,7 +115,7 @@ def milliseconds(name: str, moment: datetime) -> int:
 def _integer(name: str, value: Any, expected: str) -> int:
     try:
         return int(value) if isinstance(value, str) else operator.index(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise TypeError(f"'{name}' must be {expected}, not {_described(value)}") from None
 
 

@@ -346,7 +346,7 @@ class AutoBatcher:
             for calls_of_kind in kinds.values():
                 self._begin(calls_of_kind, timeout_s)
 
-    def _begin(self, calls: "_Calls", timeout_s: float) -> None:
+    def _begin(self, calls: _Calls, timeout_s: float) -> None:
         """Sends `calls`, which are of one kind.
 
         While nothing else is in progress, many reads are split into two halves, so that the cluster works on one while
@@ -359,12 +359,12 @@ class AutoBatcher:
             calls = calls[half:]
         self._send(calls, timeout_s)
 
-    def _send(self, calls: "_Calls", timeout_s: float) -> None:
+    def _send(self, calls: _Calls, timeout_s: float) -> None:
         work = self._batches.send([op for op, _ in calls], timeout_s)
         task = self._tasks.start(work, awaited=True)
         task.add_done_callback(functools.partial(self._deliver_results, calls))
 
-    def _deliver_results(self, calls: "_Calls", task: asyncio.Task[list[BatchResult]]) -> None:
+    def _deliver_results(self, calls: _Calls, task: asyncio.Task[list[BatchResult]]) -> None:
         error = None if task.cancelled() else task.exception()
         for position, (_, future) in enumerate(calls):
             if future.done():

@@ -6,7 +6,7 @@ The rules for retries are in failover.py, those of sessions in sessions.py, the 
 import json
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from datetime import timedelta
-from typing import Any, TypeVar, cast, overload
+from typing import Any, cast, overload
 
 from kvstore import limits
 from kvstore.balancing import Balancer
@@ -44,8 +44,6 @@ from kvstore.errors import BadRequest, KvError, LocalError, NotFound, TooLarge
 from kvstore.model.results import Receipt, Record
 from kvstore.tls.certificates import Tls
 from kvstore.util.tasks import Tasks
-
-T = TypeVar("T")
 
 _BYTES = {"Accept": "application/octet-stream"}
 _NO_HEADERS: dict[str, str] = {}
@@ -369,7 +367,7 @@ class AsyncClient(
     ) -> bytes | None: ...
 
     @overload
-    async def get_value(
+    async def get_value[T](
         self, key: Data, default: T, *, level: LevelName | None = ..., timeout_s: Duration | None = ...
     ) -> bytes | T: ...
 
@@ -395,7 +393,7 @@ class AsyncClient(
     ) -> str | None: ...
 
     @overload
-    async def get_text(
+    async def get_text[T](
         self, key: Data, default: T, *, level: LevelName | None = ..., timeout_s: Duration | None = ...
     ) -> str | T: ...
 
@@ -425,7 +423,7 @@ class AsyncClient(
     def mirror(self, prefix: Data, *, level: LevelName = ...) -> AsyncMirror[str]: ...
 
     @overload
-    def mirror(self, prefix: Data, *, decode: Callable[[bytes], T], level: LevelName = ...) -> AsyncMirror[T]: ...
+    def mirror[T](self, prefix: Data, *, decode: Callable[[bytes], T], level: LevelName = ...) -> AsyncMirror[T]: ...
 
     def mirror(
         self, prefix: Data, *, decode: Callable[[bytes], Any] = bytes.decode, level: LevelName = "quorum"

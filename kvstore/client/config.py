@@ -17,15 +17,13 @@ too.
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, Self, TypeVar
+from typing import Any, Final, NamedTuple, Self
 from urllib.parse import unquote
 
 from kvstore.client.endpoints import DEFAULT_ENDPOINT, parse_endpoints
 from kvstore.tls.certificates import Tls
 from kvstore.util.durations import parse_seconds
 from kvstore.util.text_files import NotText, first_line
-
-T = TypeVar("T")
 
 _FILES: Final = ("cacert", "cert", "key", "password_file", "token_file")
 NAMES: Final = ("endpoints", "level", "output", "timeout", "user", "password", "token", *_FILES)
@@ -51,7 +49,7 @@ class Setting(NamedTuple):
     def __repr__(self) -> str:
         return f"Setting({self.origin!r})"
 
-    def parsed(self, parse: Callable[[str], T]) -> T:
+    def parsed[T](self, parse: Callable[[str], T]) -> T:
         """The result of `parse`. Raises InvalidConfig in place of its ValueError."""
         try:
             return parse(self.text)
@@ -181,7 +179,7 @@ class FilePassword(str):
     path: str
 
     @classmethod
-    def of(cls, text: str, path: str) -> "FilePassword":
+    def of(cls, text: str, path: str) -> FilePassword:
         """The password `text`, which was read from `path`."""
         password = cls(text)
         password.path = os.path.abspath(path)

@@ -147,7 +147,7 @@ def _parse_page(body: bytes) -> _Page:
         raise foreign(f"not events ({error!r})", read=True) from error
 
 
-async def check_retained(client: "EventCalls", stream: Data, after: str | datetime | None) -> None:
+async def check_retained(client: EventCalls, stream: Data, after: str | datetime | None) -> None:
     """Raises Compacted if `stream` may have dropped events that follow `after`, unless that is None or "0"."""
     position = _position(after)
     if position is not None and _sort_key(position) != _BEGINNING:

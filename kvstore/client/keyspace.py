@@ -4,7 +4,7 @@ import json
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from heapq import nlargest
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from kvstore.client._calls.base import JSON, JSON_BODY, Calls, bounds, query
 from kvstore.client._calls.paging import flattened
@@ -14,8 +14,6 @@ from kvstore.client.results import bytes_field, decode_json, foreign
 from kvstore.client.transport import Reply, Request
 from kvstore.errors import Compacted
 from kvstore.model.dumps import KeyInfo, KeyPart, info_from_json, part_from_json, part_json
-
-T = TypeVar("T")
 
 # See `_request_page`. If each attempt goes to a random one of five nodes, all miss for under one page in a million.
 _PAGE_ATTEMPTS_MAX: Final = 64
@@ -226,7 +224,7 @@ def _prefix_usage(item: dict[str, Any]) -> PrefixUsage:
     return PrefixUsage(bytes_field(item, "prefix"), int(item["database"]), int(item["keys"]), int(item["memory_bytes"]))
 
 
-def _parse_list(document: dict[str, Any], name: str, parse: Callable[[Any], T], *, read: bool = True) -> list[T]:
+def _parse_list[T](document: dict[str, Any], name: str, parse: Callable[[Any], T], *, read: bool = True) -> list[T]:
     try:
         return [parse(item) for item in document[name]]
     except (KeyError, TypeError, ValueError, AttributeError) as error:

@@ -323,7 +323,7 @@ class AsyncLease:
                 elif not self.lost:
                     self._expires_at = sent_at + self._ttl_s
                     await self._check_key(next_due_at)
-            except (KvError, LocalError):
+            except KvError, LocalError:
                 next_due_at = self._pacing.now() + min(limits.RETRY_BACKOFF_S_MAX, third_s)
             await sleep_until(next_due_at, self._pacing)
 

@@ -23,7 +23,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import ExitStack
 from datetime import UTC, datetime
 from types import TracebackType
-from typing import Any, ClassVar, Final, NamedTuple, ParamSpec, Protocol, Self, TypeVar
+from typing import Any, ClassVar, Final, NamedTuple, Protocol, Self
 
 from kvstore.client import txn
 from kvstore.client._calls.levels import at_quorum
@@ -44,9 +44,6 @@ from kvstore.client.results import WriteResult
 from kvstore.client.txn import Comparison, Step, TxnResult
 from kvstore.errors import Compacted, KvError, LeaseLost, LeaseNotFound, LocalError
 from kvstore.model.results import Record
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 # How long a LockTimeout may be delayed in order to name the holder.
 _HOLDER_TIMEOUT_S: Final = 2.0
@@ -155,7 +152,7 @@ class AsyncLock:
         other._reset()
         return other
 
-    def __call__(self, function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+    def __call__[**P, T](self, function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
         """As a decorator of a coroutine function: each call runs in an `async with` block of this lock."""
         if not inspect.iscoroutinefunction(function):
             raise TypeError("A lock of AsyncClient decorates a coroutine function. For a plain function use Client.")
@@ -339,7 +336,7 @@ class AsyncLock:
         return error
 
 
-async def _unless_stopped(work: Coroutine[Any, Any, T], own_contenders: LocalContenders, lease: AsyncLease) -> T:
+async def _unless_stopped[T](work: Coroutine[Any, Any, T], own_contenders: LocalContenders, lease: AsyncLease) -> T:
     """The result of `work`. Raises LeaseLost as soon as `lease` is lost, and ConnectionLost if the client is closed."""
     task = own_contenders.tasks.start(work, awaited=True)
     lost = own_contenders.tasks.start(lease.wait_lost())
@@ -487,7 +484,7 @@ async def holder(client: Reader, name: bytes, timeout_s: float) -> Holder | None
     """The holder of the lock or election `name`; None if it has none, or it cannot be read."""
     try:
         _, queue = await contenders(client, name, timeout_s)
-    except (KvError, LocalError):
+    except KvError, LocalError:
         return None
     leader = _leader(queue)
     if leader is None:

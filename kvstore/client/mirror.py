@@ -17,7 +17,7 @@ import math
 import os
 from collections.abc import Awaitable, Callable, Generator, ItemsView, Iterator, KeysView, Mapping, ValuesView
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Self, overload
 
 from kvstore import limits
 from kvstore.client._calls.base import INHERITED
@@ -32,15 +32,12 @@ from kvstore.util.tasks import Tasks
 if TYPE_CHECKING:
     from kvstore.client.client import AsyncClient
 
-T = TypeVar("T")
-V = TypeVar("V")
-C = TypeVar("C", bound=Callable[[set[str]], object])
 
 log: Final = logging.getLogger("kvstore.client")
 _ABSENT: Final[Any] = object()
 
 
-class MirrorMapping(Mapping[str, V]):
+class MirrorMapping[V](Mapping[str, V]):
     """The read-only mapping of a mirror. Iteration uses a copy, so a concurrent change cannot disturb it."""
 
     def _current(self) -> dict[str, V]:
@@ -78,7 +75,7 @@ class MirrorMapping(Mapping[str, V]):
     def get(self, name: str, /) -> V | None: ...
 
     @overload
-    def get(self, name: str, default: V | T) -> V | T: ...
+    def get[T](self, name: str, default: V | T) -> V | T: ...
 
     def get(self, name: str, default: Any = None) -> Any:
         """The value of `name`, or `default` if there is no such key. Raises ValueError if its value cannot be decoded
@@ -115,7 +112,7 @@ class MirrorMapping(Mapping[str, V]):
         return self.snapshot().items()
 
 
-class AsyncMirror(MirrorMapping[V]):
+class AsyncMirror[V](MirrorMapping[V]):
     """A live, read-only mapping of the keys under a prefix, by their names without the prefix. Created by
     `AsyncClient.mirror`. Start it with `await` or `async with`.
 
@@ -177,7 +174,7 @@ class AsyncMirror(MirrorMapping[V]):
         silent_s = None if self._watch is None else self._watch.silent_s()
         return since_read_s if silent_s is None else min(silent_s, since_read_s)
 
-    def on_change(self, callback: C) -> C:
+    def on_change[C: Callable[[set[str]], object]](self, callback: C) -> C:
         """Calls `callback(names)` after each change, with the set of names that were written or deleted. It may be a
         coroutine function. An exception in it is logged. Returns `callback`, so it can be used as a decorator.
         """
@@ -228,14 +225,14 @@ class AsyncMirror(MirrorMapping[V]):
         """Tries level quorum briefly, and then settles for the data of one node (rule 5)."""
         try:
             await self._load(limits.READ_ATTEMPT_S_MAX)
-        except (Unavailable, DeadlineExceeded, CannotConnect):
+        except Unavailable, DeadlineExceeded, CannotConnect:
             await self._load(level="one")
 
     async def _resume_after_fork(self) -> None:
         """Starts again in a forked child. Without a node it goes on with the parent's entries until one responds."""
         try:
             await self.begin()
-        except (KvError, LocalError):
+        except KvError, LocalError:
             self._entries = self._inherited
             self._start_following()
 
@@ -338,7 +335,7 @@ class AsyncMirror(MirrorMapping[V]):
         while True:
             try:
                 return await self._load()
-            except (KvError, LocalError):
+            except KvError, LocalError:
                 await asyncio.sleep(limits.CLIENT_WATCH_BACKOFF_S_MAX)
 
     async def _apply_changes(self, watch: AsyncWatch) -> None:

@@ -9,14 +9,12 @@ import binascii
 import json
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple
 
 from kvstore.client.data import Data, as_bytes
 from kvstore.errors import InternalError, Outcome
 from kvstore.model.primitives import ZERO_STAMP, Level, Stamp
 from kvstore.model.results import ClusterView, MemberView, Receipt, Record
-
-T = TypeVar("T")
 
 _JSON = json.JSONDecoder()
 _LEVELS: Final = {level.value: level for level in Level}
@@ -352,7 +350,7 @@ def _stamp(member: Any) -> Stamp:
     return Stamp(int(ms), int(counter), node, int(sequence))
 
 
-def _parsed(parse: Callable[[], T], what: str, *, read: bool = True) -> T:
+def _parsed[T](parse: Callable[[], T], what: str, *, read: bool = True) -> T:
     """The result of `parse`. If the response has another shape, raises InternalError, which says "not a `what`"."""
     try:
         return parse()

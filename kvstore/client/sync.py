@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Self, overload
 
 from kvstore.balancing import Balancer
 from kvstore.client._blocking.runner import Latch, LoopThread, Wrapper, blocking, blocking_iterator
@@ -34,13 +34,6 @@ from kvstore.client.txn import Comparison
 from kvstore.client.watch import AsyncWatch, WatchEvent
 from kvstore.errors import ConnectionLost
 from kvstore.tls.certificates import Tls
-
-P = ParamSpec("P")
-T = TypeVar("T")
-V = TypeVar("V")
-C = TypeVar("C", bound=Callable[[set[str]], object])
-L_co = TypeVar("L_co", bound=AsyncLease | AsyncLock | AsyncElection, covariant=True)
-H_co = TypeVar("H_co", bound=AsyncLock | AsyncElection, covariant=True)
 
 
 class Watch(Wrapper[AsyncWatch]):
@@ -92,13 +85,13 @@ class Watch(Wrapper[AsyncWatch]):
         return event
 
 
-class Mirror(MirrorMapping[V]):
+class Mirror[V](MirrorMapping[V]):
     """A live, read-only mapping of the keys under a prefix, by their names without the prefix. Created by
     `Client.mirror`. Any thread may read it. In a forked child it reconnects with the first use of its client
     if it has callbacks, and otherwise when it is first read.
     """
 
-    def __init__(self, client: "Client", mirror: AsyncMirror[V]) -> None:
+    def __init__(self, client: Client, mirror: AsyncMirror[V]) -> None:
         self._client = client
         self._wrapped = mirror
         self._callbacks = _CallbackThread()
@@ -138,7 +131,7 @@ class Mirror(MirrorMapping[V]):
         self._current()
         return self._wrapped.age_s()
 
-    def on_change(self, callback: C) -> C:
+    def on_change[C: Callable[[set[str]], object]](self, callback: C) -> C:
         """Calls `callback(names)` after each change, with the set of names that were written or deleted. Callbacks run
         one at a time in a thread of their own, and may use the client. An exception in one is logged. Returns
         `callback`, so it can be used as a decorator.
@@ -240,7 +233,7 @@ class _CallbackThread:
                 log.exception("A callback of a mirror failed")
 
 
-class _LeaseLike(Wrapper[L_co]):
+class _LeaseLike[L: AsyncLease | AsyncLock | AsyncElection](Wrapper[L]):
     """What leases, locks and elections have in common."""
 
     @property
@@ -265,7 +258,7 @@ class _LeaseLike(Wrapper[L_co]):
         """Waits until it is lost, or for `timeout_s`. Returns whether it is lost."""
         try:
             return self._thread.run(self._wrapped.wait_lost(timeout_s))
-        except (RuntimeError, ConnectionLost):
+        except RuntimeError, ConnectionLost:
             if not self._thread.closed:
                 raise
             return True  # closing a client loses its leases
@@ -330,7 +323,7 @@ class Lease(_LeaseLike[AsyncLease]):
     end = blocking(AsyncLease.end)
 
 
-class _LockLike(_LeaseLike[H_co]):
+class _LockLike[H: AsyncLock | AsyncElection](_LeaseLike[H]):
     """What a lock and an election have in common."""
 
     @property
@@ -355,12 +348,12 @@ class Lock(_LockLike[AsyncLock]):
     LeaseLost, unless the block itself raised.
     """
 
-    def __init__(self, runner: LoopThread, lock: AsyncLock, client: "Client | None" = None) -> None:
+    def __init__(self, runner: LoopThread, lock: AsyncLock, client: Client | None = None) -> None:
         super().__init__(runner, lock)
         self.name = lock.name
         self._client = client
 
-    def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
+    def __call__[**P, T](self, function: Callable[P, T]) -> Callable[P, T]:
         """As a decorator: each call runs in a `with` block of this lock, also in a forked child."""
         runs_later = (
             inspect.iscoroutinefunction(function)
@@ -521,7 +514,7 @@ class Client(Wrapper[AsyncClient], Configurable):
         ) -> bytes | None: ...
 
         @overload
-        def get_value(
+        def get_value[T](
             self, key: Data, default: T, *, level: LevelName | None = ..., timeout_s: Duration | None = ...
         ) -> bytes | T: ...
 
@@ -534,7 +527,7 @@ class Client(Wrapper[AsyncClient], Configurable):
         ) -> str | None: ...
 
         @overload
-        def get_text(
+        def get_text[T](
             self, key: Data, default: T, *, level: LevelName | None = ..., timeout_s: Duration | None = ...
         ) -> str | T: ...
 
@@ -625,7 +618,7 @@ class Client(Wrapper[AsyncClient], Configurable):
     def mirror(self, prefix: Data, *, level: LevelName = ...) -> Mirror[str]: ...
 
     @overload
-    def mirror(self, prefix: Data, *, decode: Callable[[bytes], T], level: LevelName = ...) -> Mirror[T]: ...
+    def mirror[T](self, prefix: Data, *, decode: Callable[[bytes], T], level: LevelName = ...) -> Mirror[T]: ...
 
     def mirror(
         self, prefix: Data, *, decode: Callable[[bytes], Any] = bytes.decode, level: LevelName = "quorum"

@@ -18,7 +18,7 @@ it; `put` and `step` replace the whole row.
 
 from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -32,8 +32,6 @@ from kvstore.client.mirror import AsyncMirror
 from kvstore.errors import LocalError, PreconditionFailed
 from kvstore.model.results import Record
 
-Row = TypeVar("Row", bound=msgspec.Struct)
-
 _NO_LEASE: Final = 0
 
 
@@ -43,7 +41,7 @@ class NotARow(LocalError):
     exit_code = 7
 
 
-class Entry(NamedTuple, Generic[Row]):
+class Entry[Row: msgspec.Struct](NamedTuple):
     """A stored row. `revision` is that of its last write, for conditional writes."""
 
     key: str
@@ -54,7 +52,7 @@ class Entry(NamedTuple, Generic[Row]):
     lease: int
 
 
-class Table(Generic[Row]):
+class Table[Row: msgspec.Struct]:
     """The rows under `prefix`. Keys are text. A prefix should end in "/", and not be the beginning of another table's.
 
     Calls are at level quorum, whatever the client's default, with its retries and errors. A row that could not be read
@@ -139,7 +137,7 @@ class Table(Generic[Row]):
         """A step for a transaction that writes the row."""
         return txn.Put(self.key(name), self._encode(name, row), lease)
 
-    def cache(self) -> "Cache[Row]":
+    def cache(self) -> Cache[Row]:
         """All rows in memory, kept up to date while its block runs: `async with table.cache() as cache`."""
         return Cache(self, self._client)
 
@@ -185,7 +183,7 @@ class Table(Generic[Row]):
         return False
 
 
-class Cache(AsyncMirror[Entry[Row]], Generic[Row]):
+class Cache[Row: msgspec.Struct](AsyncMirror[Entry[Row]]):
     """A mirror of a table. It is empty until `begin`, or until its `async with` block starts. A record that is not a
     row is left out, and its name is in `unreadable`.
     """

@@ -45,7 +45,7 @@ class Comparison(NamedTuple):
             "If several must hold, pass a list: txn([first, second], ...)."
         )
 
-    def __invert__(self) -> "Comparison":
+    def __invert__(self) -> Comparison:
         """The negation, for `exists` only: for an absent key a comparison of values and its opposite both fail."""
         if self.target != "exists":
             raise TypeError("only exists() can be negated with ~")
@@ -177,8 +177,8 @@ class Txn(NamedTuple):
     """A nested transaction."""
 
     compare: Sequence[Comparison] = ()
-    then: "Sequence[Step]" = ()
-    otherwise: "Sequence[Step]" = ()
+    then: Sequence[Step] = ()
+    otherwise: Sequence[Step] = ()
 
 
 Step = Put | Get | Delete | DeleteRange | Range | Append | Acknowledge | Txn
@@ -229,7 +229,7 @@ class TxnDone(NamedTuple):
     """The result of a nested Txn: which list was executed, and the results of its steps."""
 
     succeeded: bool
-    results: "list[StepDone]"
+    results: list[StepDone]
 
     def __bool__(self) -> bool:
         return self.succeeded

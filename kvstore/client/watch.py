@@ -305,7 +305,7 @@ class AsyncWatch:
         timeout_s = self._reconnect_timeout_s if resuming else self._timeout_s
         try:
             await self._failover.call(call, timeout_s)
-        except (KvError, LocalError):
+        except KvError, LocalError:
             if not self._closed:
                 raise
 
@@ -353,7 +353,7 @@ class AsyncWatch:
         if self.revision is None:
             try:
                 self.revision = int(stream.headers["KV-Revision"])
-            except (KeyError, ValueError):
+            except KeyError, ValueError:
                 raise foreign("a watch that does not say where it begins", read=True) from None
 
 

@@ -41,6 +41,6 @@ class Cipher:
         """Verify and decrypt `sealed`. Raises BrokenSeal."""
         try:
             plain: bytes = self._aead.decrypt(nonce, sealed, context)
-        except (self._invalid, ValueError):
+        except self._invalid, ValueError:
             raise BrokenSeal from None
         return plain

@@ -99,7 +99,7 @@ class Vault:
         try:
             data_key = Cipher(master).open(nonce, sealed_key, context)
             return Cipher(data_key)
-        except (BrokenSeal, ValueError):
+        except BrokenSeal, ValueError:
             problem = f"the header has changed since key {key_id} sealed it"
             raise CorruptData(path, 0, problem, _CHANGED) from None
 

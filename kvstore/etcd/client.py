@@ -51,7 +51,7 @@ class EtcdClient:
             self._channel = grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(*pem_files), _OPTIONS)
         self._calls: dict[str, Any] = {}
 
-    async def __aenter__(self) -> "EtcdClient":
+    async def __aenter__(self) -> EtcdClient:
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -71,7 +71,7 @@ class EtcdClient:
         except grpc.aio.AioRpcError as error:
             raise _to_store_error(error, read=read) from None
 
-    async def watch(self, *requests: Message) -> AsyncGenerator[Any, None]:
+    async def watch(self, *requests: Message) -> AsyncGenerator[Any]:
         """The responses to requests for watches on one stream, until it is closed. Raises KvError, LocalError."""
         stream = self._make_stub(_BY_NAME["Watch"], "stream_stream")(iter(requests), metadata=self._metadata)
         try:

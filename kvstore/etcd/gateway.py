@@ -129,7 +129,7 @@ class Reply(NamedTuple):
 
     status: int
     body: bytes
-    parts: AsyncGenerator[bytes, None] | None = None
+    parts: AsyncGenerator[bytes] | None = None
     content_type: str = JSON
 
 
@@ -292,7 +292,7 @@ def _is_int32(value: Any) -> bool:
         return False
     try:
         is_whole = int(value) == float(value)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return False
     return is_whole and -(1 << 31) <= int(value) < 1 << 31
 
@@ -337,7 +337,7 @@ async def _as_async(requests: list[Message]) -> AsyncIterator[Message]:
         yield request
 
 
-async def _chunked_range(parts: Parts, end: dict[str, Any], account: Account) -> AsyncGenerator[bytes, None]:
+async def _chunked_range(parts: Parts, end: dict[str, Any], account: Account) -> AsyncGenerator[bytes]:
     """The JSON of a large range: the records in `parts`, then those in `end`, which also has the other fields.
 
     Once its first, empty chunk is taken, the generator closes `account` however it ends.
@@ -364,8 +364,8 @@ def _without_brackets(elements: list[Any]) -> bytes:
 
 
 async def _lines(
-    first: Message | EventsResponse | None, answers: AsyncGenerator[Message | EventsResponse, None]
-) -> AsyncGenerator[bytes, None]:
+    first: Message | EventsResponse | None, answers: AsyncGenerator[Message | EventsResponse]
+) -> AsyncGenerator[bytes]:
     """One line for each answer, the last one for an error."""
     try:
         answer = first

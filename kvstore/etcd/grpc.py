@@ -140,7 +140,7 @@ class Grpc:
 class _CancellableCall:
     """A context manager around a stream or blocking call, which `end` can interrupt. It joins `open_calls`."""
 
-    def __init__(self, open_calls: "set[_CancellableCall]", stream: Stream, deadline: float | None) -> None:
+    def __init__(self, open_calls: set[_CancellableCall], stream: Stream, deadline: float | None) -> None:
         task = asyncio.current_task()
         assert task is not None
         self._task = task
@@ -274,7 +274,7 @@ async def _read_message(stream: Stream) -> bytes | None:
     raise EtcdError(Code.INTERNAL, "grpc: a message is truncated")
 
 
-async def _messages(stream: Stream, method: Method) -> AsyncGenerator[Message, None]:
+async def _messages(stream: Stream, method: Method) -> AsyncGenerator[Message]:
     with suppress(StreamGone):  # `_CancellableCall` ends the call itself
         count = 0
         while (message := await _read_message(stream)) is not None:

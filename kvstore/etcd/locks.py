@@ -137,7 +137,7 @@ class Locks(KeyValues, Leases):
             except (EtcdError, KvError) as error:
                 raise of_stream_error(error) from None
 
-    async def _leaders(self, prefix: bytes, call: Call) -> AsyncGenerator[tuple[int, KeyValue], None]:
+    async def _leaders(self, prefix: bytes, call: Call) -> AsyncGenerator[tuple[int, KeyValue]]:
         """Each state of the oldest key with `prefix` from now on, and its revision in etcd's numbering. A state may be
         repeated. Raises Compacted.
         """
@@ -267,7 +267,7 @@ class Locks(KeyValues, Leases):
 
     async def _changes(
         self, store: Store, key: bytes, after_revision: int, call: Call, *, prefix: bool = False
-    ) -> AsyncGenerator[Event, None]:
+    ) -> AsyncGenerator[Event]:
         """The changes of `key` (with `prefix`, of the keys that start with it) after `after_revision`, in etcd's
         numbering, until the store ends the watch. Raises Compacted, and EtcdError if this node cannot serve.
         """

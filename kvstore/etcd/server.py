@@ -221,9 +221,7 @@ class EtcdServer:
                 return refusal(EtcdError(*STOPPED))
             return reply
 
-    async def _while_connected(
-        self, request: Http1Request, parts: AsyncGenerator[bytes, None]
-    ) -> AsyncGenerator[bytes, None]:
+    async def _while_connected(self, request: Http1Request, parts: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
         """The parts of a response, until the client disconnects. There may be long pauses between them."""
         try:
             while part := await self._waiting.client(request, _next(parts)):
@@ -304,7 +302,7 @@ class _Http2Request:
         self.path = self._fields[b":path"].decode("latin-1")
 
     @property
-    def headers(self) -> "_Http2Request":
+    def headers(self) -> _Http2Request:
         """The request itself, which has `get` and `in`."""
         return self
 
@@ -349,7 +347,7 @@ def _current_task() -> asyncio.Task[Any]:
     return task
 
 
-async def _next(parts: AsyncGenerator[bytes, None]) -> bytes:
+async def _next(parts: AsyncGenerator[bytes]) -> bytes:
     """The next part, or b"" after the last. Unlike `anext` this is a coroutine, which a task can run."""
     return await anext(parts, b"")
 

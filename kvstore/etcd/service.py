@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import wraps
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore import limits, service
 from kvstore.auth.authenticator import Caller, user_of
@@ -28,10 +28,6 @@ from kvstore.node import queries
 from kvstore.service import Store
 from kvstore.util import slices
 from kvstore.util.tasks import Tasks
-
-S = TypeVar("S", bound="Service")
-Request = TypeVar("Request")
-Response = TypeVar("Response")
 
 # Backoff of a call that waits for a leader.
 _BACKOFF_S_MIN: Final = 0.02
@@ -124,10 +120,10 @@ class Call:
     """Receives a large response, except for its last part; None if the response must be in one piece."""
     lasting_caller: Caller | None = None
     """Takes the place of the credentials; see `Service.lasting`."""
-    parent: "Call | None" = None
+    parent: Call | None = None
     """The client's call, if this is one step of it. Its audit entry names the caller that a step has authenticated."""
 
-    def step(self, disconnected: Callable[[], bool] | None = None) -> "Call":
+    def step(self, disconnected: Callable[[], bool] | None = None) -> Call:
         """A copy with the default deadline, for one step of this call. By default it outlives a disconnect."""
         return replace(self, deadline=None, disconnected=disconnected, parent=self.parent or self)
 
@@ -175,9 +171,9 @@ def is_leaderless_error(error: Exception) -> bool:
     return isinstance(error, (NoLeader, NoQuorum)) and error.outcome != "unknown"
 
 
-def retry_without_leader(
-    handler: Callable[[S, Request, "Call"], Awaitable[Response]],
-) -> Callable[[S, Request, "Call"], Coroutine[Any, Any, Response]]:
+def retry_without_leader[S: "Service", Request, Response](
+    handler: Callable[[S, Request, Call], Awaitable[Response]],
+) -> Callable[[S, Request, Call], Coroutine[Any, Any, Response]]:
     """Decorator: while there is no leader, retry the method until its deadline.
 
     etcd does so, and its clients rely on it: they give up after many quick refusals.
@@ -309,7 +305,7 @@ class Service:
             details["code"] = None if failed is None else failed.code.name
             self.layer.audit(call.caller, call.address, kind, what, keys, details)
 
-    async def retry_until_leader(self, call: Call, attempt: Callable[[], Awaitable[Response]]) -> Response:
+    async def retry_until_leader[Response](self, call: Call, attempt: Callable[[], Awaitable[Response]]) -> Response:
         """Run `attempt`, retrying with backoff while there is no leader; see `retry_without_leader`."""
         until = call.until
         backoff_s = _BACKOFF_S_MIN

@@ -77,7 +77,7 @@ class Services(AuthService, Maintenance, Watches, Locks):
 
     async def stream(
         self, method: Method, requests: AsyncIterator[Any], call: Call
-    ) -> AsyncGenerator[Message | EventsResponse, None]:
+    ) -> AsyncGenerator[Message | EventsResponse]:
         """The answers of a method that gives many, whether it takes one message or many. Raises EtcdError."""
         began = time.perf_counter()
         has_answered = False

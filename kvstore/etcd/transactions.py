@@ -143,7 +143,7 @@ class _Branch:
         self._deleted: list[Span] = []
         self._response_builders = [self._request(request) for request in requests]  # also fills the lists above
 
-    async def responses(self, reads: Iterable[Any], writes: Iterable[Any], effects: "_Effects") -> list[ResponseOp]:
+    async def responses(self, reads: Iterable[Any], writes: Iterable[Any], effects: _Effects) -> list[ResponseOp]:
         """The responses to the branch's requests, from the store's results for `reads` and `writes`."""
         read_results = iter(reads)
         write_results = iter(writes)

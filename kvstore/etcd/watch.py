@@ -484,7 +484,7 @@ class _Compacted:
         self.why = "compacted"
         self.revision = revision
 
-    async def changes(self, at: float) -> "_Compacted":
+    async def changes(self, at: float) -> _Compacted:
         """Returns the reason at once."""
         return self
 

@@ -9,7 +9,7 @@ from contextlib import aclosing
 from email.utils import formatdate
 from functools import lru_cache
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, cast
 
 import msgspec
 from aiohttp.http import HttpVersion10
@@ -91,7 +91,7 @@ class Answer:
             transport.write(self.head(connection_header=connection_header))
             transport.write(self.body)
 
-    async def prepare(self, request: "Request") -> None:
+    async def prepare(self, request: Request) -> None:
         """Sends the response; called by aiohttp. Raises ConnectionError if the client has left or does not read."""
         transport = _transport(request)
         connection_header = not self.keep_alive or request.version == HttpVersion10
@@ -119,7 +119,7 @@ class StreamAnswer(Answer):
         self,
         status: int,
         headers: bytes,
-        parts: AsyncGenerator[bytes, None],
+        parts: AsyncGenerator[bytes],
         level: str = "",
         *,
         length: int | None = None,
@@ -134,7 +134,7 @@ class StreamAnswer(Answer):
         self._length = length
         self._close = close
 
-    async def prepare(self, request: "Request") -> None:
+    async def prepare(self, request: Request) -> None:
         try:
             async with aclosing(self._parts) as parts:
                 await self._send(request, parts)
@@ -147,7 +147,7 @@ class StreamAnswer(Answer):
         if self._close is not None:
             self._close()
 
-    async def _send(self, request: "Request", parts: AsyncGenerator[bytes, None]) -> None:
+    async def _send(self, request: Request, parts: AsyncGenerator[bytes]) -> None:
         transport = _transport(request)
         is_http10 = request.version == HttpVersion10
         chunked = self._length is None and not is_http10
@@ -217,14 +217,14 @@ def _leader_line(leader: str) -> bytes:
     return b"KV-Leader: %b\r\n" % leader.encode("ascii", "backslashreplace")
 
 
-def _transport(request: "Request") -> asyncio.Transport:
+def _transport(request: Request) -> asyncio.Transport:
     transport = request.transport
     if transport is None:
         raise ConnectionResetError("the client has disconnected")
     return transport
 
 
-def charge_unsent(request: "Request", transport: asyncio.Transport, size: int) -> Account:
+def charge_unsent(request: Request, transport: asyncio.Transport, size: int) -> Account:
     """Charges the memory budget for a write of `size` bytes that the client has not read. Pass it to `drained`."""
     budget: MemoryBudget = cast(Any, request.protocol).budget  # both kinds of connection have one
     account = budget.account("responses", lambda _error: transport.abort())  # an eviction cuts the connection
@@ -232,7 +232,7 @@ def charge_unsent(request: "Request", transport: asyncio.Transport, size: int) -
     return account
 
 
-async def drained(request: "Request", transport: asyncio.Transport, account: Account) -> None:
+async def drained(request: Request, transport: asyncio.Transport, account: Account) -> None:
     """Waits, for a bounded time, until the client has read most of what was written. Then closes `account`."""
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
@@ -342,7 +342,6 @@ def problem(error: KvError, *, request_id: str, read: bool, level: str | None, h
 encode_json: Final = msgspec.json.Encoder().encode
 _encode_msgpack = msgspec.msgpack.Encoder().encode
 
-T = TypeVar("T")
 _ELEMENT_ITEMS: Final = 2  # what encoding one element costs, in the items of `kvstore.util.slices`
 
 
@@ -362,7 +361,7 @@ class WriteBody(msgspec.Struct):
     receipt: str | None
 
     @classmethod
-    def of(cls, answer: WriteAnswer) -> "WriteBody":
+    def of(cls, answer: WriteAnswer) -> WriteBody:
         """The body for `answer`."""
         text, encoded = text_or_bytes(answer.key)
         return cls(
@@ -412,7 +411,7 @@ class RecordBody(msgspec.Struct):
     stamp: str
 
     @classmethod
-    def of(cls, key: bytes, record: Record, *, with_value: bool = True, text: bool = False) -> "RecordBody":
+    def of(cls, key: bytes, record: Record, *, with_value: bool = True, text: bool = False) -> RecordBody:
         """The body for `record`, which is stored under `key`."""
         key_text, key_bytes = text_or_bytes(key)
         value, create_revision, mod_revision, version, lease, stamp = record
@@ -487,7 +486,7 @@ class NoRoom(Exception):
         self.size = size
 
 
-async def encode_elements(
+async def encode_elements[T](
     budget: MemoryBudget,
     make: Callable[[T], Any],
     items: Sequence[T],
@@ -529,6 +528,6 @@ async def encode_elements(
         return elements
 
 
-def memory_of(items: Sequence[T], size: Callable[[T], int] | None) -> int:
+def memory_of[T](items: Sequence[T], size: Callable[[T], int] | None) -> int:
     """Roughly the bytes that `items` take."""
     return _ELEMENT_OVERHEAD_BYTES * len(items) + (0 if size is None else sum(map(size, items)))

@@ -260,7 +260,7 @@ async def _kept_alive(services: Services, bodies: list[KeepAliveBody], timeout_s
 
 async def _answers(
     services: Services, request: Request, timeout_s: float, guard: GuardedLines
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """The response lines of a keepalive stream."""
     lines = _Lines(request)
     while True:
@@ -345,7 +345,7 @@ class _Lines:
                 return await self._content.readany()
         except TimeoutError:
             raise BadRequest(f"no line arrived within {limits.KEEPALIVE_SILENCE_S_MAX:g} s") from None
-        except (web.RequestPayloadError, OSError):
+        except web.RequestPayloadError, OSError:
             return b""
         except RuntimeError:  # aiohttp raises this for a read after the client has disconnected
             if self._request.transport is not None:

@@ -11,14 +11,12 @@ import re
 import stat
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from kvstore import limits
 from kvstore.errors import Overloaded, RouteNotFound
-
-T = TypeVar("T")
 
 _NAME: Final = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.+@=,-]{{0,{limits.UI_REPORT_NAME_CHARS_MAX - 1}}}")
 TYPES: Final = {
@@ -69,7 +67,7 @@ class Reports:
             raise RouteNotFound("this node has no directory of reports: see the setting ui_reports_dir")
         return await self._in_thread(lambda: read(self.directory, path))
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
+    async def _in_thread[T](self, work: Callable[[], T]) -> T:
         if self._reading >= limits.UI_REPORTS_READ_AT_ONCE_MAX:
             raise Overloaded("too many reports are being read; retry shortly", retry_after_s=1.0)
         self._reading += 1

@@ -137,7 +137,7 @@ async def get_watch(services: Services, request: Request, raw_key: str, query: s
 
 async def _events(
     services: Services, watch: Watch, cluster_began_ms: int, encode_event: Callable[[Change], bytes]
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     loop = asyncio.get_running_loop()
     yield b": from revision %d on\nid: %d\n\n" % (watch.revision + 1, watch.revision)
     sent_revision = watch.revision

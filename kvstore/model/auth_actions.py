@@ -177,5 +177,5 @@ def parse(number: int, fields: tuple[object, ...]) -> Action | None:
     """The action with this number and these fields; None if it is malformed, or unknown to this version."""
     try:
         return _DECODER.decode(msgpack.encode((number, *fields)))
-    except (ValidationError, BadRequest, OverflowError, UnicodeEncodeError):
+    except ValidationError, BadRequest, OverflowError, UnicodeEncodeError:
         return None

@@ -268,7 +268,7 @@ def _parse_pair(value: Any, second: Callable[[Any], Any] = _parse_bytes) -> tupl
 def _parse_score(value: Any) -> float:
     try:
         score = math.nan if isinstance(value, bool) else float(value)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         score = math.nan
     if math.isnan(score):
         raise ValueError('a score must be a number, "inf" or "-inf"')

@@ -56,7 +56,7 @@ class Configuration:
         return [self.index, [list(member) for member in self.members]]
 
     @classmethod
-    def from_wire(cls, wire: Any) -> "Configuration":
+    def from_wire(cls, wire: Any) -> Configuration:
         """The reverse of `as_wire`. Raises ValueError for anything else."""
         try:
             index, members = wire

@@ -38,7 +38,7 @@ class Level(StrEnum):
     ALL = "all"
 
     @classmethod
-    def _missing_(cls, value: object) -> "Level | None":
+    def _missing_(cls, value: object) -> Level | None:
         return next((level for level in cls if isinstance(value, str) and level == value.lower()), None)
 
 

@@ -34,8 +34,8 @@ class Nested(Tagged, frozen=True, tag=5):
     """An inner transaction. It cannot hold another."""
 
     comparisons: tuple[Comparison, ...]
-    then: "tuple[Step, ...]"
-    otherwise: "tuple[Step, ...]"
+    then: tuple[Step, ...]
+    otherwise: tuple[Step, ...]
 
 
 class DeleteRange(Tagged, frozen=True, tag=6):

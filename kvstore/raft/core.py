@@ -48,7 +48,7 @@ def _library_attribute(name: str) -> Any:
 def _redirect_to(name: str) -> Any:
     """A property that makes PySyncObj read and write `Core`'s attribute `name` in place of a private attribute."""
 
-    def put(core: "Core", value: Any) -> None:
+    def put(core: Core, value: Any) -> None:
         setattr(core, name, value)
 
     return property(attrgetter(name), put)
@@ -86,7 +86,7 @@ class Core(SyncObj):
         self,
         *,
         name: str,
-        store: "LogStore",
+        store: LogStore,
         rng: random.Random,
         heartbeat_s: float,
         election_s_min: float,

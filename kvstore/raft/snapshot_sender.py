@@ -26,7 +26,7 @@ class SnapshotSender:
                 self._begin(peer, progress)
             if progress.snapshot is not None:
                 self._send_chunks(peer, progress.snapshot)
-        except (CorruptData, OSError):
+        except CorruptData, OSError:
             # The snapshot's file may be damaged.
             self._context.snapshots.request_verification()
             self._retry_later(progress)

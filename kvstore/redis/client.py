@@ -57,7 +57,7 @@ class RedisClient:
         self._context = None if tls is None else tls.context()
         self._connection: _Connection | None = None
 
-    async def __aenter__(self) -> "RedisClient":
+    async def __aenter__(self) -> RedisClient:
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -85,7 +85,7 @@ class RedisClient:
             raise answer
         return answer
 
-    async def _connected(self, deadline: float) -> "_Connection":
+    async def _connected(self, deadline: float) -> _Connection:
         if self._connection is not None and not self._connection.lost:
             return self._connection
 

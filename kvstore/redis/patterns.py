@@ -89,13 +89,13 @@ class _Piece:
 
     def agrees_with(self, text: bytes) -> bool:
         """Whether it matches `text` as far as both go."""
-        return all(map(contains, self._bytes, text))
+        return all(map(contains, self._bytes, text, strict=False))
 
     def matches_at(self, text: bytes, offset: int) -> bool:
         """Whether it matches `text` at `offset`. The text must be long enough."""
         if self._literal is not None:
             return text.startswith(self._literal, offset)
-        return all(map(contains, self._bytes, text[offset : offset + self.length]))
+        return all(map(contains, self._bytes, text[offset : offset + self.length], strict=False))
 
 
 class _SearchPiece(_Piece):

@@ -19,5 +19,5 @@ def listen_early(host: str, port: int) -> socket.socket | None:
             return None
         family, address = addresses.pop()
         return socket.create_server(address, family=family, backlog=limits.HTTP_BACKLOG_CONNECTIONS)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

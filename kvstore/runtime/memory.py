@@ -110,7 +110,7 @@ def resident_bytes(pid: int) -> int:
         with open(f"/proc/{pid}/statm", "rb", buffering=0) as file:  # cheaper than `_text`; an idle node calls it often
             resident_pages = int(file.read(_PAGE_BYTES).split()[1])
             return resident_pages * _PAGE_BYTES
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0
 
 
@@ -182,7 +182,7 @@ async def return_free_memory(used_bytes: Callable[[], int], snapshots_installed:
 def _recorded_size(disk: Disk, directory: str) -> int | None:
     try:
         return int(read_file(disk, os.path.join(directory, INITIAL_SIZE_FILE), _FILE_BYTES_MAX))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

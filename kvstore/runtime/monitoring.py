@@ -220,7 +220,7 @@ def _plan_generation(path: Path) -> dict[str, float]:
     try:
         number, generation_id = path.read_text(encoding="ascii").split()
         return {generation_id: int(number)}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
 
 

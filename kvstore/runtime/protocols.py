@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvstore import limits
 from kvstore.auth import Authenticator, jwt_tokens
@@ -24,14 +24,14 @@ if TYPE_CHECKING:
     from kvstore.etcd.members import Consensus
     from kvstore.etcd.server import EtcdServer
 
-ProtocolServer: TypeAlias = "HttpServer | RedisServer | EtcdServer"
+type ProtocolServer = "HttpServer | RedisServer | EtcdServer"
 
 
 class ClusterInfo(NamedTuple):
     """What the etcd API and Sentinel report about the cluster and this member."""
 
     cluster_id: str
-    consensus: "Consensus"
+    consensus: Consensus
     journal_bytes: Callable[[], int]
 
 

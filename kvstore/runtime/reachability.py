@@ -80,6 +80,6 @@ async def _resolve(host: str) -> list[str]:
     try:
         async with asyncio.timeout(_LOOKUP_S_MAX):
             answers = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
     return [str(address[0]) for *_, address in answers]

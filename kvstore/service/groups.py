@@ -22,7 +22,7 @@ async def create_group(
     if action.create_stream:
         try:
             store.check(permissions.manage_groups(stream), count_refusal=False)
-        except (Forbidden, NodeOutdated):
+        except Forbidden, NodeOutdated:
             with suppress(StreamNotFound):
                 await write(replace(action, create_stream=0))
                 return

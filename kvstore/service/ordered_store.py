@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.auth import Authenticator, Caller
 from kvstore.errors import KvError
@@ -15,8 +15,6 @@ from kvstore.node.queries import Query
 from kvstore.node.store import NO_ACKS, Backup, NodeStore, Pending, Watch
 from kvstore.service.store import Store
 from kvstore.util.tasks import Tasks
-
-T = TypeVar("T")
 
 _TASKS: Final = Tasks("ordered requests")
 
@@ -75,7 +73,7 @@ class OrderedStore(Store):
     def read(self, pending: Pending, key: bytes, level: Level, deadline: float) -> None:
         self._after_wait(level, deadline, partial(super().read, pending, key, level, deadline), pending.on_error)
 
-    async def view(self, query: Query[T], *, level: Level = Level.QUORUM, timeout_s: float) -> T:
+    async def view[T](self, query: Query[T], *, level: Level = Level.QUORUM, timeout_s: float) -> T:
         if query.footprint:
             timeout_s = await self._wait(level, timeout_s)
         return await super().view(query, level=level, timeout_s=timeout_s)

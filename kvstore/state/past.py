@@ -125,7 +125,7 @@ class PastRevisions:
             self._cache(preparing_revision, overlay)
         return False
 
-    def _cache(self, revision: int, overlay: "_Overlay") -> None:
+    def _cache(self, revision: int, overlay: _Overlay) -> None:
         self._overlays.pop(revision, None)
         if len(self._overlays) >= _CACHED_OVERLAYS_MAX:
             self._overlays.popitem(last=False)

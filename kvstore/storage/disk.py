@@ -6,6 +6,7 @@ implementation, which loses unsynced bytes at a crash. Creating, renaming or rem
 """
 
 import asyncio
+import builtins
 import os
 import threading
 import time
@@ -80,7 +81,7 @@ class Disk(Protocol):
     def exists(self, path: str) -> bool:
         """Whether `path` exists."""
 
-    def list(self, directory: str) -> "list[str]":
+    def list(self, directory: str) -> builtins.list[str]:
         """Names in `directory`, sorted."""
 
     def mkdir(self, directory: str) -> None:
@@ -167,7 +168,7 @@ class OsDisk:
     def exists(self, path: str) -> bool:
         return Path(path).exists()
 
-    def list(self, directory: str) -> "list[str]":
+    def list(self, directory: str) -> builtins.list[str]:
         return sorted(os.listdir(directory))
 
     def mkdir(self, directory: str) -> None:

@@ -268,13 +268,12 @@ def _verify_header(data: bytes, path: str) -> int:
     if len(data) < _FIXED_FIELDS_END:
         raise CorruptData(path, len(data), "the file ends within its header", CORRUPTION_ADVICE)
 
-    length: int
     _, crc, length = _PREAMBLE.unpack_from(data)
     crc_end = len(MAGIC) + _CRC.size
     is_length_possible = _FIXED_FIELDS_END <= length <= len(data)
     if not is_length_possible or _crc32c(data[crc_end:length]) != crc:
         raise CorruptData(path, len(MAGIC), "the segment header has a wrong checksum", CORRUPTION_ADVICE)
-    return length
+    return int(length)
 
 
 def _decode_fixed_fields(data: bytes, path: str) -> _FixedFields:
@@ -450,11 +449,10 @@ def read_durable_offset(record: bytes, salt: bytes, position: int, path: str) ->
 
     Raises CorruptData if the record was not written for this segment (`salt`) and this `position`.
     """
-    mark: int
     if len(record) == GROUP_RECORD_BYTES:
         stored_salt, stored_position, mark = _GROUP.unpack_from(record, _BODY_OFFSET)
         if stored_salt == salt and stored_position == position and mark <= position:
-            return mark
+            return int(mark)
     raise CorruptData(path, position, "this group was written for another segment or offset", CORRUPTION_ADVICE)
 
 

@@ -137,7 +137,7 @@ class Log(Sequence[LogEntry]):
         following = bisect_right(self._evicted_term_starts, index, key=_get_index)
         return self._evicted_term_starts[following - 1].term
 
-    def _pinned_batches(self, after: int, last: int) -> Generator[list[LogEntry], None, None]:
+    def _pinned_batches(self, after: int, last: int) -> Generator[list[LogEntry]]:
         self.pinned.append(after)
         try:
             yield []  # `entries_after` runs the generator up to here

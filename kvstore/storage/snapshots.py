@@ -108,7 +108,7 @@ def read_snapshot_header(disk: Disk, path: str, vault: Vault = NO_KEYS) -> Snaps
         file.close()
 
 
-def read_snapshot(disk: Disk, path: str, vault: Vault = NO_KEYS) -> Generator[bytes, None, None]:
+def read_snapshot(disk: Disk, path: str, vault: Vault = NO_KEYS) -> Generator[bytes]:
     """Yield the decompressed frames (blocks of data) of the snapshot at `path`, verifying each checksum.
 
     Raises CorruptData and WrongKey.
@@ -219,23 +219,23 @@ class SnapshotStore:
         """The free space of the disk that holds the snapshots. Raises OSError."""
         return self._disk.free_bytes(self._directory)
 
-    def writer(self, index: int, term: int, configuration: Configuration) -> "SnapshotWriter":
+    def writer(self, index: int, term: int, configuration: Configuration) -> SnapshotWriter:
         """Begin a snapshot of this node's own state. Raises StorageFull."""
         file, path, key_id = self._create_temporary(index, term, "own")
         info = SnapshotInfo(index, term, size=0, path="", configuration=configuration, key_id=key_id)
         return SnapshotWriter(self, self._disk, file, path, info)
 
-    def incoming(self, index: int, term: int, size: int) -> "IncomingSnapshot":
+    def incoming(self, index: int, term: int, size: int) -> IncomingSnapshot:
         """Begin to receive a snapshot of `size` bytes. Raises StorageFull if there is no room for all of it."""
         file, path, _ = self._create_temporary(index, term, "received")
         incoming = IncomingSnapshot(self, self._disk, file, path, index, term, size)
         incoming.allocate()
         return incoming
 
-    def frames(self, info: SnapshotInfo) -> Generator[bytes, None, None]:
+    def frames(self, info: SnapshotInfo) -> Generator[bytes]:
         """Yield the decompressed frames of the snapshot `info`, verifying each checksum. Raises CorruptData."""
 
-        def report_errors_of(frames: Iterator[bytes]) -> Generator[bytes, None, None]:
+        def report_errors_of(frames: Iterator[bytes]) -> Generator[bytes]:
             with self._request_verification_on_error():
                 yield from frames
 
@@ -247,11 +247,11 @@ class SnapshotStore:
     def _request_verification_on_error(self) -> Iterator[None]:
         try:
             yield
-        except (CorruptData, OSError):
+        except CorruptData, OSError:
             self.request_verification()
             raise
 
-    def read(self, path: str) -> Generator[bytes, None, None]:
+    def read(self, path: str) -> Generator[bytes]:
         """Yield the decompressed frames of the snapshot file at `path`, verifying each checksum."""
         return read_snapshot(self._disk, path, self._vault)
 
@@ -418,7 +418,7 @@ class SnapshotWriter(_TemporarySnapshot):
         checksummed = struct.pack("<I", length) + fixed + configuration
         try:
             self._write(MAGIC + _CRC.pack(_crc32c(checksummed)) + checksummed)
-        except (OSError, StorageFull):
+        except OSError, StorageFull:
             self.abort()  # the caller gets no writer to abort
             raise
 
@@ -436,7 +436,7 @@ class SnapshotWriter(_TemporarySnapshot):
         self._frames += 1
 
     @reporting_full_disk("a snapshot")
-    def read_back(self) -> Generator[bytes, None, None]:
+    def read_back(self) -> Generator[bytes]:
         """End the file, and read its frames again, so that they can be checked before `commit`.
 
         Raises StorageFull and OSError, and the frames raise CorruptData.
@@ -517,12 +517,12 @@ class IncomingSnapshot(_TemporarySnapshot):
         self._append(data)
 
     @reporting_full_disk("a snapshot")
-    def frames(self) -> Generator[bytes, None, None]:
+    def frames(self) -> Generator[bytes]:
         """Sync the complete snapshot, and yield its decompressed frames, verifying each checksum."""
         self._sync()  # writes the last chunk of an encrypted file
         return self._read_and_verify()
 
-    def _read_and_verify(self) -> Generator[bytes, None, None]:
+    def _read_and_verify(self) -> Generator[bytes]:
         yield from self._store.read(self._path)
         self._verified = self._store.header(self._path)
 
@@ -632,7 +632,7 @@ def _verify_trailer(file: File, path: str, offset: int, frame_header: bytes, exp
         )
 
 
-def _read_frames_and_close(file: File, path: str) -> Generator[bytes, None, None]:
+def _read_frames_and_close(file: File, path: str) -> Generator[bytes]:
     try:
         yield from _read_frames(file, path, unpack=True)
     finally:

@@ -70,7 +70,7 @@ def _handler(out: TextIO) -> logging.Handler:
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
             log = structlog.get_logger("kvstore.log")
             return DroppingHandler(descriptor, lambda count: log.warning("log_lines_dropped", count=count))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass  # a stream in memory
     return logging.StreamHandler(out)
 

@@ -132,7 +132,7 @@ class Seconds:
         self.counts[bisect_left(self._bounds, seconds)] += 1
         self.total += seconds
 
-    def add(self, other: "Seconds") -> None:
+    def add(self, other: Seconds) -> None:
         """Add the observations of `other`, which has the same bounds."""
         self.counts = [own + theirs for own, theirs in zip(self.counts, other.counts, strict=True)]
         self.total += other.total
@@ -351,7 +351,8 @@ class Metrics:
             await self.refresh()
             return encode(collector or self.registry)
 
-        return await self.pages.get((collector, content_type), render), content_type
+        key = collector, content_type
+        return await self.pages.get(key, render), content_type  # type: ignore[arg-type]  # hashed by identity
 
     def record(self) -> None:
         """Record the current values of `CHARTED`, without comments and empty buckets."""

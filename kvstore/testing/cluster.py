@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import structlog
 
@@ -49,8 +49,6 @@ from kvstore.transport.peers import PeerTransport
 from kvstore.transport.resolver import DirectConnector
 from kvstore.util.tasks import Tasks
 from kvstore.workers.replica import Replica
-
-_T = TypeVar("_T")
 
 PORT: Final = 8481
 DATA_DIR: Final = "data"
@@ -135,8 +133,8 @@ class SimProcess:
     node: SimNode | None = None
     transport: PeerTransport | None = None
     monitor: NodeMonitor | None = None
-    ended: list["asyncio.Future[None]"] = field(default_factory=list)  # resolved when the process exits
-    waiting: dict["asyncio.Future[Any]", None] = field(default_factory=dict)  # client requests in flight
+    ended: list[asyncio.Future[None]] = field(default_factory=list)  # resolved when the process exits
+    waiting: dict[asyncio.Future[Any], None] = field(default_factory=dict)  # client requests in flight
     member: LocalMember | None = None
     closers: list[Callable[[], object]] = field(default_factory=list)  # called at a graceful stop
     before_sync: list[Callable[[], None]] = field(default_factory=list)  # called for each sync of its disk
@@ -261,7 +259,7 @@ class SimCluster:
 
     # -- running
 
-    def run(self, future: Awaitable[_T], *, timeout_s: float = 600.0) -> _T:
+    def run[T](self, future: Awaitable[T], *, timeout_s: float = 600.0) -> T:
         """Run the simulation until `future` is done, at most for `timeout_s` seconds of virtual time.
 
         Raises InvariantBroken, NodeFailed or OutOfTime.
@@ -471,7 +469,7 @@ class SimCluster:
             journal.log.term_at,
         )
 
-    def _offload(self, loop: SimLoop, work: Callable[[], Any]) -> "asyncio.Future[Any]":
+    def _offload(self, loop: SimLoop, work: Callable[[], Any]) -> asyncio.Future[Any]:
         """Stand-in for the server's thread pool: run `work` inline after a short delay."""
         future: asyncio.Future[Any] = loop.create_future()
 
@@ -489,7 +487,7 @@ class SimCluster:
             else:
                 finish(result)
 
-        def finish(result: "asyncio.Future[Any]") -> None:
+        def finish(result: asyncio.Future[Any]) -> None:
             error = result.exception()  # retrieved in any case, or asyncio would log it
             if future.done():
                 return
@@ -554,7 +552,7 @@ class SimCluster:
         disk = self.disks[name]
         disk.crash_at = disk.operations + operations
 
-    def stop(self, name: str) -> "asyncio.Future[None]":
+    def stop(self, name: str) -> asyncio.Future[None]:
         """Shut `name` down gracefully, as by SIGTERM. The future resolves when the process exits, for any reason."""
         ended: asyncio.Future[None] = self.loop.create_future()
         process = self.processes.get(name)
@@ -761,14 +759,14 @@ class SimCluster:
 
     # -- clients
 
-    def request(self, name: str, request: Callable[[SimNode], Coroutine[Any, Any, _T]]) -> "asyncio.Future[_T]":
+    def request[T](self, name: str, request: Callable[[SimNode], Coroutine[Any, Any, T]]) -> asyncio.Future[T]:
         """Send a client request to node `name`, like `call`. A subclass may route it to a worker process instead.
 
         `request` may therefore use only the methods of `NodeStore` and `RequestHelpers`.
         """
         return self.call(name, request)
 
-    def call(self, name: str, request: Callable[[SimNode], Coroutine[Any, Any, _T]]) -> "asyncio.Future[_T]":
+    def call[T](self, name: str, request: Callable[[SimNode], Coroutine[Any, Any, T]]) -> asyncio.Future[T]:
         """Run `request` on the node `name`, as a client would.
 
         The future holds the response or the error: CannotConnect if the node is not running, ConnectionLost if it exits
@@ -776,15 +774,15 @@ class SimCluster:
         """
         return self._call_in(self.processes.get(name), name, request)
 
-    def _call_in(
+    def _call_in[T](
         self,
         process: SimProcess | None,
         name: str,
-        request: Callable[[SimNode], Coroutine[Any, Any, _T]],
+        request: Callable[[SimNode], Coroutine[Any, Any, T]],
         caller: SimLoop | None = None,
-    ) -> "asyncio.Future[_T]":
+    ) -> asyncio.Future[T]:
         """Run `request` on the loop of `process`. The future belongs to the loop `caller`, by default `self.loop`."""
-        response: asyncio.Future[_T] = (caller or self.loop).create_future()
+        response: asyncio.Future[T] = (caller or self.loop).create_future()
         if process is None:
             response.set_exception(CannotConnect(f"{name} does not run"))
             return response
@@ -798,7 +796,7 @@ class SimCluster:
                 return
             process.tasks.start(request(process.node), awaited=True).add_done_callback(finish)
 
-        def finish(task: "asyncio.Task[_T]") -> None:
+        def finish(task: asyncio.Task[T]) -> None:
             process.waiting.pop(response, None)
             error = task.exception()  # retrieved in any case, or asyncio would log it
             if response.done():

@@ -17,6 +17,7 @@ A failed sync behaves as on Linux: the bytes can still be read, but no later syn
 written again.
 """
 
+import builtins
 import copy
 import errno
 import os
@@ -97,7 +98,7 @@ class _Inode:
     def fail_to_sync(self) -> None:
         self._dirty.clear()
 
-    def after_crash(self, fate: Fate) -> "_Inode":
+    def after_crash(self, fate: Fate) -> _Inode:
         size = self._sizes[fate(len(self._sizes))]
         survived = self._durable[:size]
         survived += bytes(size - len(survived))
@@ -122,7 +123,7 @@ class _Inode:
         inode._sizes = [size]
         return inode
 
-    def __deepcopy__(self, _memo: object) -> "_Inode":
+    def __deepcopy__(self, _memo: object) -> _Inode:
         """Much faster than the default, which would also copy each state of a sector. Those never change."""
         inode = _Inode()
         inode.data = self.data.copy()
@@ -160,7 +161,7 @@ class _Directory:
         self._durable: dict[str, _Inode | _Directory] = {}
         self._changes: list[tuple[str | None, str | None, _Inode | _Directory]] = []
 
-    def change(self, source: str | None, target: str | None, entry: "_Inode | _Directory") -> None:
+    def change(self, source: str | None, target: str | None, entry: _Inode | _Directory) -> None:
         """Record an unsynced change of an entry: a creation if `source` is None, a removal if `target` is None, else a
         rename.
         """
@@ -182,7 +183,7 @@ class _Directory:
         for entry in self.names.values():
             entry.repair_cache()
 
-    def after_crash(self, fate: Fate) -> "_Directory":
+    def after_crash(self, fate: Fate) -> _Directory:
         names = dict(self._durable)
         for source, target, entry in self._changes:
             survives = fate(2)  # 0: lost, 1: kept
@@ -197,7 +198,7 @@ class _Directory:
 
     @staticmethod
     def _apply(
-        names: "dict[str, _Inode | _Directory]", source: str | None, target: str | None, entry: "_Inode | _Directory"
+        names: dict[str, _Inode | _Directory], source: str | None, target: str | None, entry: _Inode | _Directory
     ) -> None:
         if source is not None:
             del names[source]
@@ -208,7 +209,7 @@ class _Directory:
 class SimFile:
     """An open file of a SimDisk."""
 
-    def __init__(self, disk: "SimDisk", inode: _Inode) -> None:
+    def __init__(self, disk: SimDisk, inode: _Inode) -> None:
         self._disk = disk
         self._inode: _Inode | None = inode
         disk._open_inodes.append(inode)
@@ -305,7 +306,7 @@ class SimDisk:
             return False
         return True
 
-    def list(self, directory: str) -> "list[str]":
+    def list(self, directory: str) -> builtins.list[str]:
         return sorted(self._directory(directory).names)
 
     def mkdir(self, directory: str) -> None:
@@ -352,7 +353,7 @@ class SimDisk:
 
     # -- faults and inspection
 
-    def after_crash(self, fate: Fate) -> "SimDisk":
+    def after_crash(self, fate: Fate) -> SimDisk:
         """Return a new disk with the contents after a power loss, in which `fate` chooses the surviving unsynced data.
 
         This disk is unchanged, so a test can try several outcomes.
@@ -361,7 +362,7 @@ class SimDisk:
         disk._root = self._root.after_crash(fate)
         return disk
 
-    def after_kill(self) -> "SimDisk":
+    def after_kill(self) -> SimDisk:
         """Return a new disk as a killed process leaves it: unsynced data is still visible, and still not durable."""
         disk = SimDisk(self.capacity_bytes)
         disk._root = copy.deepcopy(self._root)
@@ -372,7 +373,7 @@ class SimDisk:
         """Lower the capacity so that only `free_bytes` are left. Removing files still frees space."""
         self.capacity_bytes += free_bytes - self.free_bytes("")
 
-    def copy(self) -> "SimDisk":
+    def copy(self) -> SimDisk:
         """A deep copy of the disk, with no open files."""
         duplicate = copy.deepcopy(self)
         duplicate.open_files = 0

@@ -364,7 +364,7 @@ class NodeMonitor:
         invariants: Invariants,
         member: RaftNode,
         journal: Journal,
-        disks: Callable[[], "list[NodeMonitor]"],
+        disks: Callable[[], list[NodeMonitor]],
         on_elected: Callable[[int], None],
     ) -> None:
         self.name = name

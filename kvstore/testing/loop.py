@@ -19,13 +19,11 @@ from asyncio import events
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 
 from kvstore.testing.disk_queue import DiskQueue
-
-_T = TypeVar("_T")
 
 RUNNING: Final = 0
 PAUSED: Final = 1
@@ -50,7 +48,7 @@ class OutOfTime(RuntimeError):
 class SimHandle(msgspec.Struct, eq=False):
     """A scheduled callback, with the part of asyncio.TimerHandle that futures, tasks and timeouts need."""
 
-    loop: "SimLoop"
+    loop: SimLoop
     callback: Callable[..., object] | None  # None once it is cancelled or has run
     args: tuple[Any, ...]
     context: contextvars.Context | None
@@ -289,13 +287,13 @@ class SimLoop(asyncio.AbstractEventLoop):
         """Schedule `callback` at the time `when` of this loop's clock."""
         return self.call_later(when - self.time(), callback, *args, context=context)
 
-    def create_future(self) -> "asyncio.Future[Any]":
+    def create_future(self) -> asyncio.Future[Any]:
         """Create a future that is attached to this loop."""
         return asyncio.Future(loop=self)
 
-    def create_task(  # type: ignore[override]
-        self, coro: Coroutine[Any, Any, _T], *, name: str | None = None, context: contextvars.Context | None = None
-    ) -> "asyncio.Task[_T]":
+    def create_task[T](  # type: ignore[override]
+        self, coro: Coroutine[Any, Any, T], *, name: str | None = None, context: contextvars.Context | None = None
+    ) -> asyncio.Task[T]:
         """Create a task on this loop. If the loop was killed, which can happen during a callback, the task never
         starts.
         """
@@ -308,11 +306,11 @@ class SimLoop(asyncio.AbstractEventLoop):
             coro.close()
         return task
 
-    def as_future(self, work: Awaitable[_T]) -> "asyncio.Future[_T]":
+    def as_future[T](self, work: Awaitable[T]) -> asyncio.Future[T]:
         """Schedule `work` for a caller outside the simulation, which runs it to its end."""
         return asyncio.ensure_future(work, loop=self)
 
-    def run_until_complete(self, future: Awaitable[_T], *, timeout_s: float = 3600.0) -> _T:  # type: ignore[override]
+    def run_until_complete[T](self, future: Awaitable[T], *, timeout_s: float = 3600.0) -> T:
         """Let all loops run until `future` is done. Raises OutOfTime after `timeout_s` seconds of virtual time."""
         task = self.as_future(future)
         self._time.run(task.done, self._time.now + timeout_s)
@@ -342,11 +340,11 @@ class SimLoop(asyncio.AbstractEventLoop):
         """Return `host` unresolved, because host names serve as addresses on the simulated network."""
         return [(0, 0, 0, "", (host, port))]  # family, type, protocol, canonical name, address
 
-    def run_in_executor(  # type: ignore[override]
-        self, _executor: object, work: Callable[..., _T], *arguments: Any
-    ) -> "asyncio.Future[_T]":
+    def run_in_executor[T](  # type: ignore[override]
+        self, _executor: object, work: Callable[..., T], *arguments: Any
+    ) -> asyncio.Future[T]:
         """Run `work` inline: there are no threads."""
-        future: asyncio.Future[_T] = self.create_future()
+        future: asyncio.Future[T] = self.create_future()
         try:
             future.set_result(work(*arguments))
         except Exception as error:
@@ -383,7 +381,7 @@ def _close_coroutine(coroutine: object) -> None:
         if type(coroutine).__name__ in _GENERATOR_STEPS:
             try:
                 cast(Any, coroutine).throw(asyncio.CancelledError())
-            except (asyncio.CancelledError, Exception):
+            except asyncio.CancelledError, Exception:
                 return  # the generator has ended
             continue  # it has awaited during its cleanup
 

@@ -71,12 +71,12 @@ _SOCKET: Final = _Socket()
 class _Server:
     """The server object that `create_server` returns."""
 
-    def __init__(self, network: "SimNetwork", address: tuple[str, int]) -> None:
+    def __init__(self, network: SimNetwork, address: tuple[str, int]) -> None:
         self._network = network
         self._address = address
 
     @property
-    def sockets(self) -> "list[_Server]":
+    def sockets(self) -> list[_Server]:
         """A single listening socket, represented by this object."""
         return [self]
 
@@ -96,9 +96,9 @@ class _Server:
 class SimStream(asyncio.Transport):
     """One end of a connection. `other` is the other end; `in_flight` is the data in flight to it."""
 
-    other: "SimStream"
+    other: SimStream
 
-    def __init__(self, network: "SimNetwork", loop: SimLoop, host: str) -> None:
+    def __init__(self, network: SimNetwork, loop: SimLoop, host: str) -> None:
         super().__init__()
         self.dialed = False  # this end opened the connection
         self.opened_s = network.time.now

@@ -39,7 +39,7 @@ class SimSocket(asyncio.Transport):
     The transport's callbacks run on the loop of its process. The kernel runs on `wire`, also while that is paused.
     """
 
-    other: "SimSocket"
+    other: SimSocket
     family = None  # aiohttp sets TCP options only for the internet families
 
     def __init__(self, loop: SimLoop, wire: SimLoop, rng: random.Random, address: tuple[str, int]) -> None:

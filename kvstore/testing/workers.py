@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from kvstore import limits
 from kvstore.config import ServerConfig
@@ -21,8 +21,6 @@ from kvstore.testing.loop import DEAD, SimLoop
 from kvstore.workers.feed import Feed
 from kvstore.workers.link import Link
 from kvstore.workers.replica import Replica
-
-T = TypeVar("T")
 
 _DELAY_S: Final = (0.00002, 0.002)  # the lowest and the highest delay of a pipe
 _SERVED_SHARE: Final = 0.7  # the share of a node's requests that go to its worker
@@ -138,7 +136,7 @@ class SimClusterWithWorkers(SimCluster):
             if self.redis is not None:
                 self.redis.start(worker.process, worker.replica)
 
-        def replace(closed: "asyncio.Future[str]") -> None:
+        def replace(closed: asyncio.Future[str]) -> None:
             self.note(f"the worker of {main.name} is replaced: {closed.result()}")
             self._end_worker(worker)
             main.loop.call_later(limits.WORKER_RESTART_S_MIN, self._start_worker, main)
@@ -182,15 +180,15 @@ class SimClusterWithWorkers(SimCluster):
 
     # -- clients
 
-    def request(self, name: str, request: Callable[[SimNode], Coroutine[Any, Any, T]]) -> "asyncio.Future[T]":
+    def request[T](self, name: str, request: Callable[[SimNode], Coroutine[Any, Any, T]]) -> asyncio.Future[T]:
         worker = self.workers.get(name)
         if worker is None or worker.process.node is None or self._workers_rng.random() > _SERVED_SHARE:
             return self.call(name, request)
         return self.call_worker(worker, request)
 
-    def call_worker(
+    def call_worker[T](
         self, worker: SimWorker, request: Callable[[SimNode], Coroutine[Any, Any, T]]
-    ) -> "asyncio.Future[T]":
+    ) -> asyncio.Future[T]:
         """Like `call`, but run the request in the given worker process."""
         self.worker_requests_total += 1
         process = None if worker.process.loop.state == DEAD else worker.process

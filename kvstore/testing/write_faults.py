@@ -31,7 +31,7 @@ class WriteFault(NamedTuple):
     applied: bool
 
     @classmethod
-    def for_outcome(cls, outcome: Outcome, applied: bool | None) -> "WriteFault":
+    def for_outcome(cls, outcome: Outcome, applied: bool | None) -> WriteFault:
         """The fault that a cluster would show with this outcome. Raises ValueError for an impossible combination."""
         if outcome not in ("not_applied", "unknown", "committed"):
             raise ValueError(f"'outcome' must be not_applied, unknown or committed, not {outcome!r}")

@@ -144,8 +144,8 @@ def _make_leaf(
     directory: Path,
     stem: str,
     name: str,
-    usage: "x509.ExtendedKeyUsage",
-    alternatives: "x509.SubjectAlternativeName | None",
+    usage: x509.ExtendedKeyUsage,
+    alternatives: x509.SubjectAlternativeName | None,
     *,
     days: int,
     force: bool,
@@ -173,7 +173,7 @@ def _make_leaf(
     return _write(cert_path, key_path, builder.sign(ca_key, hashes.SHA256()), key)
 
 
-def _key_usage(*, is_ca: bool) -> "x509.KeyUsage":
+def _key_usage(*, is_ca: bool) -> x509.KeyUsage:
     """The key of a CA signs certificates and revocation lists. Any other key signs handshakes."""
     from cryptography import x509
 
@@ -190,13 +190,13 @@ def _key_usage(*, is_ca: bool) -> "x509.KeyUsage":
     )
 
 
-def _new_key() -> "ec.EllipticCurvePrivateKey":
+def _new_key() -> ec.EllipticCurvePrivateKey:
     from cryptography.hazmat.primitives.asymmetric import ec
 
     return ec.generate_private_key(ec.SECP256R1())
 
 
-def _x509_name(name: str) -> "x509.Name":
+def _x509_name(name: str) -> x509.Name:
     from cryptography import x509
     from cryptography.x509.oid import NameOID
 
@@ -204,12 +204,12 @@ def _x509_name(name: str) -> "x509.Name":
 
 
 def _builder(
-    subject: "x509.Name",
-    issuer: "x509.Name",
-    key: "ec.EllipticCurvePublicKey",
+    subject: x509.Name,
+    issuer: x509.Name,
+    key: ec.EllipticCurvePublicKey,
     days: int,
     at_latest: datetime.datetime | None = None,
-) -> "x509.CertificateBuilder":
+) -> x509.CertificateBuilder:
     from cryptography import x509
 
     now = _now()
@@ -234,7 +234,7 @@ def _now() -> datetime.datetime:
     return datetime.datetime.now(datetime.UTC).replace(microsecond=0)
 
 
-def _general_name(host: str) -> "x509.GeneralName":
+def _general_name(host: str) -> x509.GeneralName:
     from cryptography import x509
 
     try:
@@ -247,7 +247,7 @@ def _general_name(host: str) -> "x509.GeneralName":
         raise CertError(f"{host!r} is neither a host name nor an address") from None
 
 
-def _read_ca(directory: Path) -> "tuple[x509.Certificate, ec.EllipticCurvePrivateKey]":
+def _read_ca(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
@@ -281,7 +281,7 @@ def _refuse_to_overwrite(force: bool, *files: Path) -> None:
 
 
 def _write(
-    cert_path: Path, key_path: Path, cert: "x509.Certificate", key: "ec.EllipticCurvePrivateKey"
+    cert_path: Path, key_path: Path, cert: x509.Certificate, key: ec.EllipticCurvePrivateKey
 ) -> IssuedCertificate:
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 

@@ -39,7 +39,7 @@ def explain_der(der: bytes) -> str | None:
     """Why a chain that starts with this certificate counts as expired; None if it cannot be parsed."""
     try:
         name, expires_s, _, _ = _parse(der)
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return None
     return expired_message(name, expires_s) if expires_s <= time.time() else CA_EXPIRED
 

@@ -40,19 +40,19 @@ def _in_records(data: bytes | bytearray | memoryview) -> Sequence[bytes | bytear
 class Handshakes(Protocol):
     """The observer of handshakes."""
 
-    def started(self, stream: "TlsStream") -> None:
+    def started(self, stream: TlsStream) -> None:
         """A handshake has started."""
 
-    def schedule(self, stream: "TlsStream", respond: Callable[[], None]) -> None:
+    def schedule(self, stream: TlsStream, respond: Callable[[], None]) -> None:
         """Call `respond` now or in a later turn. It answers the other side's hello, which is the expensive step."""
 
-    def done(self, stream: "TlsStream") -> asyncio.BaseProtocol:
+    def done(self, stream: TlsStream) -> asyncio.BaseProtocol:
         """The handshake has succeeded. Returns the application protocol for the connection."""
 
-    def failed(self, stream: "TlsStream", reason: str, detail: str) -> None:
+    def failed(self, stream: TlsStream, reason: str, detail: str) -> None:
         """The handshake has failed: one of REASONS, and a message. `closed` follows."""
 
-    def closed(self, stream: "TlsStream") -> None:
+    def closed(self, stream: TlsStream) -> None:
         """The connection has ended, whatever its outcome."""
 
 

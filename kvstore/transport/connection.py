@@ -149,9 +149,9 @@ class Registry:
 
     stats: TransportStats = field(default_factory=TransportStats)
     known: set[str] = field(default_factory=set)  # the names of this node's peers
-    ready: dict[str, "Outgoing"] = field(default_factory=dict)
-    incoming: dict[str, "Incoming"] = field(default_factory=dict)
-    links: dict["Link", None] = field(default_factory=dict)  # all that have a socket, oldest first
+    ready: dict[str, Outgoing] = field(default_factory=dict)
+    incoming: dict[str, Incoming] = field(default_factory=dict)
+    links: dict[Link, None] = field(default_factory=dict)  # all that have a socket, oldest first
     confirmed_address: str = ""  # this node's advertised address, once a peer has reached it there
     closing: bool = False
 
@@ -182,7 +182,7 @@ class Registry:
             return f"{hello.name} is not a peer of {self.hello.name}"
         return self.authorize(peer_of(hello))
 
-    def certificate_mismatch(self, link: "Link", name: str, *, dialed: bool) -> str | None:
+    def certificate_mismatch(self, link: Link, name: str, *, dialed: bool) -> str | None:
         """Why the certificate at the other end of `link` is not that of `name`, or None."""
         return None if self.tls is None else self.tls.objection(link.transport, name, dialed=dialed)
 
@@ -204,7 +204,7 @@ class Registry:
                 )
         return None
 
-    def replace_incoming(self, link: "Incoming", peer: Peer) -> str | None:
+    def replace_incoming(self, link: Incoming, peer: Peer) -> str | None:
         """Make `link` the incoming link of `peer`, aborting any earlier one. Returns why it is refused, or None."""
         former = self.incoming.get(peer.name)
         if former is not None and not former.ended:

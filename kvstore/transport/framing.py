@@ -171,7 +171,7 @@ def encode_frame(payload: bytes) -> bytes:
 def decode_message(payload: bytes) -> Message:
     """The message in `payload`, every field checked. Raises BadMessage, also for a tag that is not known."""
     try:
-        return _unpack_message(payload)  # type: ignore[no-any-return]
+        return _unpack_message(payload)
     except _DECODING_ERRORS as error:
         raise BadMessage(str(error)) from error
 
@@ -179,7 +179,7 @@ def decode_message(payload: bytes) -> Message:
 def decode_greeting(payload: bytes) -> Greeting:
     """The handshake message in `payload`. Raises BadMessage."""
     try:
-        return _unpack_greeting(payload)  # type: ignore[no-any-return]
+        return _unpack_greeting(payload)
     except _DECODING_ERRORS as error:
         raise BadMessage(str(error)) from error
 

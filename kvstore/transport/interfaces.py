@@ -49,7 +49,7 @@ class Peer(NamedTuple):
         """The highest feature level that this member lets the cluster have."""
         return min(self.features, self.feature_level_max or self.features)
 
-    def outdates(self, other: "Peer") -> bool:
+    def outdates(self, other: Peer) -> bool:
         """Whether this is a later start of the same data directory than `other`.
 
         If two copies were started equally often, the random `start` breaks the tie, the same way on every node.

@@ -31,7 +31,7 @@ class PacketCounts(NamedTuple):
         """The retransmissions that were needed. TCP also retransmits if an acknowledgment is late."""
         return self.retransmitted - self.duplicates
 
-    def since(self, earlier: "PacketCounts") -> "PacketCounts":
+    def since(self, earlier: PacketCounts) -> PacketCounts:
         """The increase of each counter, which may have wrapped around."""
         return PacketCounts(*((now - then) % _COUNTER_MODULUS for now, then in zip(self, earlier, strict=True)))
 
@@ -43,7 +43,7 @@ def read_counts(connection: asyncio.BaseTransport) -> PacketCounts | None:
     try:
         info = connection.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         return PacketCounts(*_TCP_INFO.unpack(info))
-    except (OSError, struct.error):  # an older kernel returns fewer fields
+    except OSError, struct.error:  # an older kernel returns fewer fields
         return None
 
 

@@ -190,7 +190,7 @@ def from_structured(body: bytes) -> CloudEvent:
     if encoded is not None:
         try:
             decoded = base64.b64decode(encoded, validate=True)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise NoCloudEvent("data_base64 is not valid base64") from None
         return _checked(attributes, decoded)
     if data is None:

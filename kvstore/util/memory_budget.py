@@ -35,7 +35,7 @@ class Account:
 
     __slots__ = ("_budget", "closed", "evict", "is_idle", "kind", "progress_at", "size")
 
-    def __init__(self, budget: "MemoryBudget", kind: Kind, evict: Evict | None) -> None:
+    def __init__(self, budget: MemoryBudget, kind: Kind, evict: Evict | None) -> None:
         self._budget = budget
         self.kind = kind
         self.evict = evict

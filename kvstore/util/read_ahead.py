@@ -2,14 +2,11 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
-from typing import TypeVar
 
 from kvstore.util.tasks import Tasks
 
-T = TypeVar("T")
 
-
-async def in_batches(items: AsyncIterator[T], count_max: int) -> AsyncGenerator[list[T], None]:
+async def in_batches[T](items: AsyncIterator[T], count_max: int) -> AsyncGenerator[list[T]]:
     """Yield the items that have arrived since the last batch, as soon as there is one. Close it after use.
 
     Reading pauses while `count_max` items wait. An exception of `items` is raised after the items before it.

@@ -2,17 +2,15 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from kvstore.util.tasks import Tasks
-
-T = TypeVar("T")
 
 # Bounds the messages to a peer that does not answer. Further requests wait until a round has ended.
 ROUNDS_IN_FLIGHT_MAX: Final = 32
 
 
-class Rounds(Generic[T]):
+class Rounds[T]:
     """Calls `run_round` with the requests that have arrived together in a turn of the event loop.
 
     A request never joins a round that has begun, because that round could miss a write which preceded the request.

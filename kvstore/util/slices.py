@@ -23,14 +23,11 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequenc
 from contextlib import contextmanager
 from functools import partial
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakKeyDictionary
 
 from kvstore import limits
 from kvstore.errors import DeadlineExceeded
-
-T = TypeVar("T")
-U = TypeVar("U")
 
 # Waking a waiter is work too. Counting it bounds the number that one turn wakes.
 _WAKE_ITEMS: Final = 8
@@ -89,7 +86,7 @@ def call(callback: Callable[[], object], items: int = 1) -> None:
         budget.defer(callback, items)
 
 
-async def split(
+async def split[T](
     items: Iterable[T], *, weight: int = 1, size: Callable[[T], int] | None = None
 ) -> AsyncIterator[list[T]]:
     """Yield `items` in slices, each already charged. An element counts as `weight` items plus `size(element)` bytes.
@@ -105,7 +102,7 @@ async def split(
         yield part
 
 
-async def each(
+async def each[T, U](
     function: Callable[[T], U],
     items: Iterable[T],
     *,
@@ -152,7 +149,7 @@ def _cost(items: int, size: int) -> int:
     return items + size // limits.SLICE_ITEM_BYTES
 
 
-def _next_slice(rest: Iterator[T], weight: int, size: Callable[[T], int] | None) -> tuple[list[T], int]:
+def _next_slice[T](rest: Iterator[T], weight: int, size: Callable[[T], int] | None) -> tuple[list[T], int]:
     """The next slice and its size in bytes. It has at least one element unless `rest` is exhausted."""
     if size is None:
         return list(islice(rest, max(1, limits.SLICE_ITEMS_MAX // weight))), 0
@@ -264,7 +261,7 @@ class Budget:
             self._schedule_renewal()
 
 
-def _resolve(future: "asyncio.Future[None]") -> None:
+def _resolve(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)
 

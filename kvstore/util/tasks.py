@@ -9,9 +9,7 @@ handler logs it, or fails the simulation. `on_essential_failure` lets a process 
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
-from typing import Any, Self, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Self
 
 
 class Tasks:
@@ -48,7 +46,7 @@ class Tasks:
     async def __aexit__(self, *_exception: object) -> None:
         await self.stop()
 
-    def start(self, work: Coroutine[Any, Any, T], *, awaited: bool = False) -> asyncio.Task[T]:
+    def start[T](self, work: Coroutine[Any, Any, T], *, awaited: bool = False) -> asyncio.Task[T]:
         """Run `work` in a task that is named after its function. Any exception in it is reported as a bug.
 
         With `awaited`, the caller takes the task's result or exception, and nothing is reported.

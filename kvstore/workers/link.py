@@ -47,7 +47,7 @@ class _Request:
 
     __slots__ = ("bucket", "link", "number", "read", "respond")
 
-    def __init__(self, link: "Link", number: int, respond: Respond, read: bool, deadline: float) -> None:
+    def __init__(self, link: Link, number: int, respond: Respond, read: bool, deadline: float) -> None:
         self.link = link
         self.number = number
         self.respond = respond

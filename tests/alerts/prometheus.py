@@ -117,7 +117,7 @@ def run_prometheus(
             child.wait()
 
 
-def _wait_until_ready(child: "subprocess.Popen[bytes]", url: str, log: Path) -> None:
+def _wait_until_ready(child: subprocess.Popen[bytes], url: str, log: Path) -> None:
     deadline = time.monotonic() + START_S_MAX
     while time.monotonic() < deadline and child.poll() is None:
         with suppress(URLError, OSError), urlopen(url + "/-/ready", timeout=2):

@@ -86,7 +86,7 @@ class Load:
         self.calls += 1
         try:
             await self.call()
-        except (KvError, LocalError):
+        except KvError, LocalError:
             self.failed += 1
             self.last_failure_at = time.monotonic()
         if time.monotonic() - due > _SLOW_S:

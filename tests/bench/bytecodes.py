@@ -32,7 +32,7 @@ from tests.bench.support import markdown
 from tests.bench.support.counted_cluster import PREFIX, CountedCluster
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "bytecodes.csv"
-GOLDEN_PYTHON = (3, 11)
+GOLDEN_PYTHON = (3, 14)
 """Each version of Python has its own bytecodes."""
 TOLERANCE = 0.03
 TOTAL = "total"

@@ -48,7 +48,7 @@ def _send(connection: http.client.HTTPConnection, request: Request) -> bytes | N
         connection.request(*request)
         response = connection.getresponse()
         body = response.read()
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         connection.close()
         return None
     return body if response.status < 300 else None

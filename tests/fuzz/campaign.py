@@ -245,8 +245,7 @@ class Campaign:
             # tests/e2e/security/test_openapi.py covers the boundary cases. Each watch takes two seconds, so only the
             # first run has watches.
             options = ["--suppress-health-check", "all", "--exclude-method", "HEAD"]
-            # One thread: Hypothesis calls ast.parse, which is not thread-safe in early releases of Python 3.11.
-            options += ["--phases", "fuzzing", "--workers", "1"]
+            options += ["--phases", "fuzzing"]
             options += ["--exclude-path-regex", API_EXCLUDED_PATHS if run == 0 else f"{API_EXCLUDED_PATHS}|/v1/watch"]
             options += ["--max-examples", "5" if run == 0 else str(max(3, min(200, left // API_OPERATIONS)))]
             options += ["--header", f"Authorization: Bearer {token}"]

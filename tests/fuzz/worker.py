@@ -105,7 +105,7 @@ class PeerPortFuzzer:
                 answer = rng.randbytes(rng.randrange(200))
             writer.write(answer)
             await writer.drain()
-        except (OSError, TimeoutError, BadMessage):
+        except OSError, TimeoutError, BadMessage:
             pass
         finally:
             writer.transport.abort()

@@ -174,9 +174,7 @@ def test_rendezvous_moves_keys_only_from_a_removed_node(
 
 
 @given(nodes=clusters(), order=st.randoms(use_true_random=False), address=st.binary())
-def test_rendezvous_does_not_depend_on_the_order_of_the_nodes(
-    nodes: list[Node], order: "object", address: bytes
-) -> None:
+def test_rendezvous_does_not_depend_on_the_order_of_the_nodes(nodes: list[Node], order: object, address: bytes) -> None:
     shuffled = list(nodes)
     order.shuffle(shuffled)  # type: ignore[attr-defined]
     assert shuffled[rendezvous(shuffled, address)] == nodes[rendezvous(nodes, address)]

@@ -318,7 +318,7 @@ class CounterRun:
         for _ in range(increments):
             try:
                 record = await client.get(key)
-            except (KvError, CannotConnect):
+            except KvError, CannotConnect:
                 continue
 
             counted = 1 if record is None else int(record.value.split()[0]) + 1

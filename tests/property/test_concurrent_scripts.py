@@ -103,7 +103,7 @@ class Trial:
             flush_all=True,
         )
 
-    async def __aenter__(self) -> "Trial":
+    async def __aenter__(self) -> Trial:
         await self._server.start()
         self._root = await self._connect("root")
         self._clients = [await self._connect(script.user) for script in self._scripts]

@@ -46,7 +46,7 @@ class ModelHint(NamedTuple):
     idempotency_key: bytes | None
 
     @classmethod
-    def from_hint(cls, hint: Hint) -> "ModelHint":
+    def from_hint(cls, hint: Hint) -> ModelHint:
         return cls(hint.epoch, hint.sequence, *key_and_value(hint.op), hint.stamp[:2], hint.idempotency_key)
 
 
@@ -239,7 +239,7 @@ class HintLogCrashMachine(RuleBasedStateMachine):
         """Fail a disk operation. The node acknowledges nothing more, stops, and is restarted."""
         try:
             future = self.opened.submit(b"a", b"1")
-        except (Overloaded, StorageFull):
+        except Overloaded, StorageFull:
             return
         self._record_queued(b"a", b"1", None)
         self.waiting.append(future)

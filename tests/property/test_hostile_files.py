@@ -275,7 +275,7 @@ def test_an_odd_value_anywhere_in_a_backup_is_refused_or_leaves_the_keys_intact(
 
     try:
         loaded = contents_of(verify_frames(frames).snapshot())
-    except (CorruptData, UnknownFeatureLevel):
+    except CorruptData, UnknownFeatureLevel:
         return
     assert (loaded["records"], loaded["tombstones"]) == (CONTENTS["records"], CONTENTS["tombstones"])
 

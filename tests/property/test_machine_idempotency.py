@@ -167,7 +167,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
         self.epochs_made = 0
 
         # The snapshot that is being read, and the entries since its start. None is a skipped index.
-        self.unread_frames: Generator[bytes, None, None] | None = None
+        self.unread_frames: Generator[bytes] | None = None
         self.read_frames: list[bytes] = []
         self.model_at_snapshot = self.model
         self.entries: list[bytes | None] = []

@@ -147,7 +147,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.small_frames.start()
         self.machine = small_machine()
         self.model = Model()
-        self.draining: Generator[bytes, None, None] | None = None
+        self.draining: Generator[bytes] | None = None
         self.drained: list[bytes] = []
         self.model_at_snapshot = self.model
 

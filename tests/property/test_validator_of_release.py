@@ -67,7 +67,7 @@ def entries() -> list[bytes]:
 def is_accepted(data: bytes) -> bool:
     try:
         operations.check_command(commands.decode(data))
-    except (commands.UnknownCommand, UnknownFeatureLevel):
+    except commands.UnknownCommand, UnknownFeatureLevel:
         return False
     return True
 

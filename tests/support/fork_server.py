@@ -34,7 +34,7 @@ RUN_S_MAX = 60.0
 class ForkedProcess:
     """The part of subprocess.Popen that the supervisor and the harness use."""
 
-    def __init__(self, server: "ForkServer", pid: int) -> None:
+    def __init__(self, server: ForkServer, pid: int) -> None:
         self.pid = pid
         self.returncode: int | None = None
         self._server = server

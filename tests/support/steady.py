@@ -6,12 +6,10 @@ import asyncio
 import inspect
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError
-
-T = TypeVar("T")
 
 PATIENCE_S: Final = 60.0
 _FIRST_POLL_S: Final = 0.001
@@ -23,7 +21,7 @@ _LONG_POLL_S: Final = 0.2
 STEADY: Final = {"KV_ELECTION_MS_MIN": "3000", "KV_ELECTION_MS_MAX": "4000"}
 
 
-def wait_for(condition: Callable[[], T], within_s: float = PATIENCE_S) -> T:
+def wait_for[T](condition: Callable[[], T], within_s: float = PATIENCE_S) -> T:
     """Poll until `condition` returns something true, and return that."""
     started = time.monotonic()
     while not (result := condition()):

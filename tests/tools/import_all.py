@@ -1,9 +1,10 @@
 """Imports every module and evaluates every annotation: python -m tests.tools.import_all
 
-Since Python 3.14 annotations are evaluated on first use. By then a method may hide the module or type that an
-annotation of its class names, and the import or a later `help()` fails.
+Annotations are evaluated on first use. By then a method may hide the module or type that an annotation of its class
+names, and the import or a later `help()` fails.
 """
 
+import annotationlib
 import importlib
 import inspect
 import pkgutil
@@ -12,6 +13,8 @@ from collections.abc import Iterator
 from types import ModuleType
 
 PACKAGES = ("kvstore", "kvcli", "kvcluster", "kvfleet", "kvjepsen")
+INSPECTED_BY_USERS = ("kvstore.client", "kvstore.huey", "kvstore.testing")
+"""Only outside these may an annotation have an unquoted name that is imported under TYPE_CHECKING."""
 
 
 def module_names() -> Iterator[str]:
@@ -32,6 +35,14 @@ def defined_members(module: ModuleType) -> Iterator[object]:
                     yield function
 
 
+def evaluate_annotations(member: object, module_name: str) -> None:
+    try:
+        annotationlib.get_annotations(member)
+    except NameError:
+        if module_name.startswith(INSPECTED_BY_USERS):
+            raise
+
+
 def main() -> int:
     names = list(module_names())
     failures = 0
@@ -39,7 +50,7 @@ def main() -> int:
         current: object = name
         try:
             for current in defined_members(importlib.import_module(name)):
-                inspect.get_annotations(current)
+                evaluate_annotations(current, name)
         except Exception as error:
             failures += 1
             print(f"{name}: {getattr(current, '__qualname__', 'import')}: {error!r}")

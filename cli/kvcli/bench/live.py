@@ -61,7 +61,7 @@ class Live:
         return f"{rate:,.0f}/s{latency}" + (f", {errors:,} errors" if errors else "")
 
 
-def _bar() -> "Progress":
+def _bar() -> Progress:
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 

@@ -161,5 +161,5 @@ class Run:
             return
         try:
             await remove(client, self.plan)
-        except (KvError, LocalError):
+        except KvError, LocalError:
             self.remaining_prefix = self.plan.stem

@@ -30,7 +30,7 @@ class Plan:
     workload: Workload
     endpoints: tuple[str, ...]
     protocol: str = "http"
-    level: "LevelName" = "quorum"
+    level: LevelName = "quorum"
     clients: int = 16
     size_bytes: int = 100
     keys: int = 1_000
@@ -50,7 +50,7 @@ class Plan:
     stem: str = field(default_factory=lambda: f"bench/{secrets.token_hex(4)}/")
 
     @property
-    def setup_level(self) -> "LevelName":
+    def setup_level(self) -> LevelName:
         """The level for creating and deleting keys. A cluster that is measured at level one may have no majority."""
         return "one" if self.level == "one" and self.reads_percent == 0 else "quorum"
 

@@ -80,7 +80,7 @@ class Tally:
         ]
         return round(interval_s, 3), [round(operations / interval_s, 1) for operations in sums]
 
-    def headline_s(self) -> "array[float]":
+    def headline_s(self) -> array[float]:
         """The latencies of all headline calls; those of one operation are in order of completion."""
         if len(self.headline) == 1:
             return self.calls_s[self.headline[0]]
@@ -92,7 +92,7 @@ class Tally:
         return self.cpu_s / self.seconds if self.seconds else 0.0
 
 
-def percentiles_ms(calls_s: "array[float]") -> dict[str, float | None]:
+def percentiles_ms(calls_s: array[float]) -> dict[str, float | None]:
     """The latency in milliseconds at each of PERCENTILES, without interpolation; None if there was no call."""
     if not calls_s:
         return dict.fromkeys(PERCENTILES)

@@ -120,7 +120,7 @@ def remove(host: str) -> None:
     from kvfleet.deploy.releases import remove_host
     from kvfleet.registry.rows import row_to_dict
 
-    async def run(client: "AsyncClient") -> "tuple[ServiceInstance, ...]":
+    async def run(client: AsyncClient) -> tuple[ServiceInstance, ...]:
         return await remove_host(client, host)
 
     instances = run_with_client(run)
@@ -162,7 +162,7 @@ def drain(host: str, detach: bool) -> int:
     from kvcli.commands.deploy import reporting_delays
     from kvfleet.deploy import drains
 
-    async def run(client: "AsyncClient") -> None:
+    async def run(client: AsyncClient) -> None:
         async def waiting() -> list[str]:
             return [
                 f"{instance} to be replaced on another host"

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -19,7 +19,6 @@ from kvstore.util.shell import shell_line
 if TYPE_CHECKING:
     from kvcli.bench.load import Run
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 _DEFAULT_S = 5.0
 _SPARE_OPEN_FILES = 256
@@ -63,7 +62,7 @@ _ETCD = click.option(
 )
 
 
-def _load_options(command: F) -> F:
+def _load_options[F: Callable[..., Any]](command: F) -> F:
     """Decorator: add the options that all workloads share."""
     for option in (
         click.option("--keep", is_flag=True, help="Do not delete the keys afterwards."),
@@ -303,7 +302,7 @@ def _addresses(protocol: str, text: str) -> tuple[str, ...]:
     return addresses
 
 
-def _print_result(run: "Run", mode: Mode) -> int:
+def _print_result(run: Run, mode: Mode) -> int:
     from kvcli.bench import document
 
     result = document.document(run)

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -15,13 +15,12 @@ from kvstore import limits
 if TYPE_CHECKING:
     from kvstore.tls.authority import IssuedCertificate
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 _CA_DAYS: Final = 1_825
 _LEAF_DAYS: Final = 365
 
 
-def _file_options(days: int) -> Callable[[F], F]:
+def _file_options[F: Callable[..., Any]](days: int) -> Callable[[F], F]:
     def decorate(command: F) -> F:
         for option in (
             click.option("--force", is_flag=True, help="Overwrite existing files."),
@@ -108,7 +107,7 @@ def _node_name(name: str) -> str:
         raise click.UsageError(str(error)) from None
 
 
-def _print_files(issued: "IssuedCertificate") -> None:
+def _print_files(issued: IssuedCertificate) -> None:
     mode = output_mode()
     expires = issued.expires.strftime("%Y-%m-%dT%H:%M:%SZ")
     if mode is Mode.JSON:

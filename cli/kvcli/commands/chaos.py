@@ -203,7 +203,7 @@ def check(history: Path, form: str, model: str, seconds_per_key: float) -> int:
 
 def _choose_simulator(
     workers: bool, services: bool, deployments: bool, traffic: bool, mutant: str | None
-) -> "tuple[Mapping[str, object], Callable[[int], Result] | None]":
+) -> tuple[Mapping[str, object], Callable[[int], Result] | None]:
     """The mutants of the simulator that the flags select, and its function that runs a seed.
 
     The function is None for the store's simulator, which a campaign runs by default.
@@ -230,7 +230,7 @@ def _choose_simulator(
     return rules.MUTANTS, None
 
 
-def _collect_results(results: "Iterable[Result]", totals: "Totals", seeds: int) -> None:
+def _collect_results(results: Iterable[Result], totals: Totals, seeds: int) -> None:
     with Progress("simulated", seeds, unit="runs") as progress:
         for result in results:
             totals.add(result)
@@ -239,7 +239,7 @@ def _collect_results(results: "Iterable[Result]", totals: "Totals", seeds: int) 
                 output.message(f"seed {result.seed}: {result.problem}")
 
 
-def _print_totals(totals: "Totals", seconds: float, *, interrupted: bool = False) -> None:
+def _print_totals(totals: Totals, seconds: float, *, interrupted: bool = False) -> None:
     mode = output_mode()
     document = {**totals.to_json(), "wall_seconds": round(seconds, 1)}
     if mode in (Mode.JSON, Mode.RAW):
@@ -260,7 +260,7 @@ def _print_totals(totals: "Totals", seconds: float, *, interrupted: bool = False
     print_excuses(totals.excuses)
 
 
-def _explain(totals: "Totals", directory: Path, members: bool, mutant: str | None) -> None:
+def _explain(totals: Totals, directory: Path, members: bool, mutant: str | None) -> None:
     """Write a report for the first failed seed, and list the others."""
     from kvjepsen.simulator.running.campaigns import write_report
 
@@ -270,7 +270,7 @@ def _explain(totals: "Totals", directory: Path, members: bool, mutant: str | Non
     _print_replay_commands(totals, members, mutant)
 
 
-def _print_replay_commands(totals: "Totals", members: bool, mutant: str | None) -> None:
+def _print_replay_commands(totals: Totals, members: bool, mutant: str | None) -> None:
     """Print the commands that reproduce the failures."""
     from kvjepsen.simulator.running.campaigns import replay_command
 

@@ -112,7 +112,7 @@ def _chances(context: click.Context, parameter: click.Parameter, text: str) -> l
 )  # fmt: skip
 @global_options
 def odds(
-    nodes: list[int], ps: list[float], trials: int, exhaustive: bool, fault: "NodeFailure | Literal['destroy']",
+    nodes: list[int], ps: list[float], trials: int, exhaustive: bool, fault: NodeFailure | Literal['destroy'],
     seed: int, jobs: int, budget: float, failovers: int, over_time: float | None, mttf: float, mttr: float,
     simulate: bool, out: Path | None, combinations: int | None, zones: list[tuple[int, ...]], zone_p: Decimal | None,
     mutant: str | None,
@@ -294,7 +294,7 @@ def _write_report(out: Path, document: dict[str, Any], page: str) -> None:
     write_atomically(out / "odds.html", page)
 
 
-def _run_plan(planned: "list[Trial]", results: "Results", jobs: int, budget_s: float) -> float:
+def _run_plan(planned: list[Trial], results: Results, jobs: int, budget_s: float) -> float:
     """Run the deciding trials, then the other subsets, then the random trials. Return the time that is left."""
     from kvjepsen.odds.scheduler import remaining_trials
 
@@ -321,7 +321,7 @@ def _progress(simulated: bool, total: int, unit: str) -> Progress:
     return LoggedProgress("simulated" if simulated else "ran", total, unit=unit)
 
 
-def _run_trials(planned: "list[Trial]", results: "Results", jobs: int, budget_s: float, progress: Progress) -> None:
+def _run_trials(planned: list[Trial], results: Results, jobs: int, budget_s: float, progress: Progress) -> None:
     if not planned or budget_s <= 0:
         return
 
@@ -339,14 +339,14 @@ def _run_trials(planned: "list[Trial]", results: "Results", jobs: int, budget_s:
         )
 
 
-def _time_failovers(results: "Results", n: int, rounds: int, budget_s: float) -> None:
+def _time_failovers(results: Results, n: int, rounds: int, budget_s: float) -> None:
     from kvjepsen.odds.clusters import measure_failover, real_cluster_factory
 
     open_cluster = real_cluster_factory(results.fault, output.message, results.mutant)
     asyncio.run(measure_failover(results, open_cluster, n, rounds, budget_s, output.message))
 
 
-def _run_over_time(results: "Results", planned: "list[FailureModel]") -> None:
+def _run_over_time(results: Results, planned: list[FailureModel]) -> None:
     """Run one cluster after another, skipping those already in `results`."""
     from kvjepsen.odds.clusters import run_over_time_on_real_cluster
     from kvjepsen.odds.over_time import evaluate_over_time
@@ -371,7 +371,7 @@ def _run_over_time(results: "Results", planned: "list[FailureModel]") -> None:
             results.add_over_time(evaluate_over_time(record))
 
 
-def _sufficient_budget_s(results: "Results") -> int:
+def _sufficient_budget_s(results: Results) -> int:
     """A budget with which one run reproduces `results`."""
     spent_s = sum(results.runs_s)
     # Older versions did not record how long a run took. The durations of its trials stand in, unless they are virtual.
@@ -408,7 +408,7 @@ def _as_argument(value: object) -> str:
 
 
 def _build_document(
-    planned: "list[Trial]", results: "Results", layouts: "list[Layout]", ps: list[float], seconds: float
+    planned: list[Trial], results: Results, layouts: list[Layout], ps: list[float], seconds: float
 ) -> dict[str, Any]:
     from kvjepsen.odds.clusters import summarize_failover
     from kvjepsen.odds.scheduler import remaining_trials

@@ -219,7 +219,7 @@ def run_chaos(scenario: str | None, mutant: str | None, kv: Path | None, out: Pa
     return EXIT_CODES[result.verdict]
 
 
-def _print_result(result: "RunResult") -> None:
+def _print_result(result: RunResult) -> None:
     """Print the verdict of a run."""
     document = result.document
     if output_mode() in (Mode.JSON, Mode.RAW):
@@ -372,7 +372,7 @@ def _with_mutant_defaults(mutant: str | None, options: dict[str, Any]) -> dict[s
     return {name: defaults.get(name) if value is None else value for name, value in options.items()}
 
 
-def _plan(scenario: str | None, options: dict[str, Any]) -> "Plan":
+def _plan(scenario: str | None, options: dict[str, Any]) -> Plan:
     """The plan of a run: the options that were given, on top of the scenario or of the defaults."""
     from kvjepsen.nemesis import FAULTS
     from kvjepsen.run.plan import Plan, read_scenario
@@ -435,7 +435,7 @@ class StatusLine:
         if self._terminal:
             click.echo(_ERASE_LINE, err=True, nl=False)
 
-    def show(self, status: "Status") -> None:
+    def show(self, status: Status) -> None:
         """Display `status`. The run calls this a few times a second."""
         pending = f", {status.pending:,} pending at ONE" if status.pending else ""
         line = (
@@ -454,7 +454,7 @@ class StatusLine:
             output.message(line)
 
 
-def _elapsed_text(status: "Status") -> str:
+def _elapsed_text(status: Status) -> str:
     """Elapsed time, with the total if it is known."""
     if status.phase == "final":
         return f"{status.elapsed_s:.0f} s"

@@ -137,7 +137,7 @@ def up(
         )
     directory = find_directory(directory, or_quickstart=bool(names))
 
-    def start(local_cluster: "Cluster", timeout_s: float) -> None:
+    def start(local_cluster: Cluster, timeout_s: float) -> None:
         targets = list(dict.fromkeys(resolve_nodes(local_cluster, names).values()))
         startup.up(local_cluster, timeout_s, targets, new_ports=new_ports)
 
@@ -343,7 +343,7 @@ def down(names: tuple[str, ...], directory: Path | None, purge: bool) -> None:
         output.message(f"the member {name} runs outside {quoted_dir}, and was not stopped")
 
 
-def _open_to_stop(directory: Path) -> "Cluster":
+def _open_to_stop(directory: Path) -> Cluster:
     from kvcluster.topology import BadClusterDirectory
 
     if (directory / folders.FILE_NAME).exists():
@@ -353,7 +353,7 @@ def _open_to_stop(directory: Path) -> "Cluster":
     raise advise_quickstart(error)
 
 
-def _open_with_proxies(directory: Path | None) -> "Cluster":
+def _open_with_proxies(directory: Path | None) -> Cluster:
     """Open the cluster. Raises NoProxies if it has link proxies that do not run."""
     from kvcluster.faults import NoProxies
     from kvcluster.topology import PROXIES_PROCESS
@@ -368,7 +368,7 @@ def _open_with_proxies(directory: Path | None) -> "Cluster":
     return local_cluster
 
 
-def _require_alive(local_cluster: "Cluster", names: Sequence[str]) -> None:
+def _require_alive(local_cluster: Cluster, names: Sequence[str]) -> None:
     """Name the nodes that have no process to get a signal. Raise NotReady if none of them has one."""
     from kvcluster.supervisor import NotReady
 
@@ -381,7 +381,7 @@ def _require_alive(local_cluster: "Cluster", names: Sequence[str]) -> None:
 
 
 def _apply_to_nodes(
-    local_cluster: "Cluster", names: Sequence[str], action: Callable[[str], object], leader_message: str | None = None
+    local_cluster: Cluster, names: Sequence[str], action: Callable[[str], object], leader_message: str | None = None
 ) -> None:
     """Apply `action` to each node.
 

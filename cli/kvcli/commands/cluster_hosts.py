@@ -4,7 +4,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, Final, get_args
 
 import click
 
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from kvstore.client import AsyncClient
     from kvstore.encryption.envelope import Vault
 
-T = TypeVar("T")
 
 _DEFAULT_DIRECTORY: Final = Path("kv-production")
 _PROTOCOLS: Final = ("http", "peer", "redis", "etcd")
@@ -301,7 +300,7 @@ def set_(assignments: tuple[str, ...], path: Path | None) -> None:
 
 
 def prepare_restore(
-    file: Path, hosts: Sequence[str], path: Path | None, vault: "Vault", *, replace_cluster: bool
+    file: Path, hosts: Sequence[str], path: Path | None, vault: Vault, *, replace_cluster: bool
 ) -> None:
     """`kv cluster restore` for separate hosts."""
     from kvcluster.production import upgrade
@@ -344,7 +343,7 @@ def prepare_restore(
 COMMANDS: Final = (init, apply, install, replace, renew, set_, adopt)
 
 
-def _open(path: Path | None) -> "Directory":
+def _open(path: Path | None) -> Directory:
     """Open the directory, and lock it until the command ends."""
     from kvcluster.production.directory import Directory
 
@@ -409,7 +408,7 @@ def _exit_on_install_error() -> Iterator[None]:
 
 
 @contextmanager
-def _sessions(password_file: str | None) -> "Iterator[Hosts]":
+def _sessions(password_file: str | None) -> Iterator[Hosts]:
     """Sessions on hosts. The password for sudo is entered once, and again only for a host that refuses it."""
     from kvcli.connection.credentials import read_secret
     from kvcluster.production.installer import InstallError
@@ -438,11 +437,11 @@ def _print_progress(line: str) -> None:
     output.flush()
 
 
-def _print_export(directory: "Directory") -> None:
+def _print_export(directory: Directory) -> None:
     output.continued(f"export KV_CONFIG={shell_line(directory.profile.absolute())}")
 
 
-def _change(directory: "Directory", action: "Callable[[AsyncClient], Awaitable[T]]") -> T:
+def _change[T](directory: Directory, action: Callable[[AsyncClient], Awaitable[T]]) -> T:
     """Run `action` on the directory's own cluster, whatever the global options name."""
     import asyncio
 
@@ -459,7 +458,7 @@ def _change(directory: "Directory", action: "Callable[[AsyncClient], Awaitable[T
         ) from None
 
 
-def _print_bundles(directory: "Directory", names: Sequence[str], message: str) -> None:
+def _print_bundles(directory: Directory, names: Sequence[str], message: str) -> None:
     """Print `message`. With `-o json`, also list the bundles of the members `names`."""
     hosts = {name: directory.plan.members[name].host for name in names}
     if output_mode() is Mode.JSON:
@@ -470,6 +469,6 @@ def _print_bundles(directory: "Directory", names: Sequence[str], message: str) -
     output.message(message)
 
 
-def _warn_if_even_size(directory: "Directory") -> None:
+def _warn_if_even_size(directory: Directory) -> None:
     if (advice := even_size(len(directory.plan.members))) is not None:
         output.message(advice)

@@ -145,7 +145,7 @@ def _local_directory(given: Path | None, name: str | None) -> Path | None:
     return None
 
 
-def _open(directory: Path, *, is_named: bool) -> "Cluster":
+def _open(directory: Path, *, is_named: bool) -> Cluster:
     """Open the local cluster. Unless --dir names it, raises click.UsageError if the endpoints are another cluster's."""
     cluster = open_cluster(directory)
     endpoints = () if is_named else given_endpoints()
@@ -162,7 +162,7 @@ def _is_local_name(name: str | None) -> bool:
     return name in (None, LEADER) or _LOCAL_NAME.fullmatch(name or "") is not None
 
 
-def _connector(cluster: "Cluster") -> "Connect":
+def _connector(cluster: Cluster) -> Connect:
     """Makes clients with the user's credentials, but never with the endpoints or certificates of another cluster."""
     from kvstore.client import Client
 
@@ -181,7 +181,7 @@ def _connector(cluster: "Cluster") -> "Connect":
     return connect
 
 
-def _print_change(cluster: "Cluster", directory: Path, message: str, fields: dict[str, Any]) -> None:
+def _print_change(cluster: Cluster, directory: Path, message: str, fields: dict[str, Any]) -> None:
 
     roster = cluster.roster()
     if output_mode() is Mode.JSON:

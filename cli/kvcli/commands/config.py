@@ -73,7 +73,7 @@ def set_(
     return _report_change(name, values, detach, if_changed=env_file is not None)
 
 
-def _read_env_file(name: str, path: str) -> "dict[str, Value]":
+def _read_env_file(name: str, path: str) -> dict[str, Value]:
     from kvfleet.deploy.configuration import Value
     from kvstore.errors import NotFound
     from kvstore.util import env_files
@@ -123,7 +123,7 @@ def unset(name: str, setting_names: tuple[str, ...], detach: bool) -> int:
     return _report_change(name, dict.fromkeys(setting_names, None), detach)
 
 
-def _report_change(name: str, values: "dict[str, Value | None]", detach: bool, *, if_changed: bool = False) -> int:
+def _report_change(name: str, values: dict[str, Value | None], detach: bool, *, if_changed: bool = False) -> int:
     """Change the settings (None removes one), and follow the release, if one results. Returns the exit code."""
     version, release = with_deployments(lambda deployments: deployments.configure(name, values, if_changed=if_changed))
     if release:
@@ -197,7 +197,7 @@ def export(name: str, number: int | None) -> None:
             output.write_line(f"# {setting} is a secret")
 
 
-def _version(name: str, number: int | None = None) -> "Configuration":
+def _version(name: str, number: int | None = None) -> Configuration:
     """Return version `number` of the settings, or the current one for None. Raises NotFound."""
     from kvstore.errors import NotFound
 
@@ -210,7 +210,7 @@ def _version(name: str, number: int | None = None) -> "Configuration":
     return versions[version]
 
 
-def _redacted(configuration: "Configuration") -> dict[str, Any]:
+def _redacted(configuration: Configuration) -> dict[str, Any]:
     """Return the settings as JSON, without the values of secrets."""
     return {
         name: {"value": None if value.encrypted else value.value, "encrypted": value.encrypted, "file": value.file}
@@ -260,7 +260,7 @@ def diff(name: str, first: int, second: int | None) -> int:
     return Exit.OK if lines else Exit.ABSENT
 
 
-def _difference(before: "dict[str, Value]", after: "dict[str, Value]") -> list[str]:
+def _difference(before: dict[str, Value], after: dict[str, Value]) -> list[str]:
     """`-NAME=VALUE` for what was removed, `+NAME=VALUE` for what is new."""
     lines = []
     for name in sorted({*before, *after}):

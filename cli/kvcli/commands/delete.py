@@ -53,7 +53,7 @@ class _Selection(NamedTuple):
 @global_options
 def delete(
     key: str | None,
-    level: "LevelName",
+    level: LevelName,
     if_revision: int | None,
     idempotency_key: str | None,
     missing_ok: bool,
@@ -116,13 +116,13 @@ def delete(
 
 
 def _delete_string(
-    key: bytes, level: "LevelName", if_revision: int | None, idempotency_key: str | None, missing_ok: bool
+    key: bytes, level: LevelName, if_revision: int | None, idempotency_key: str | None, missing_ok: bool
 ) -> int:
     # If there is no such string, the key's type is looked up. That only improves the error message, so it may fail.
     # With --missing-ok it decides the exit code, so it may fail only for lack of a permission.
     tolerated = (Forbidden,) if missing_ok else (KvError, LocalError)
 
-    async def remove(client: "AsyncClient", name: str | None) -> "WriteResult | None":
+    async def remove(client: AsyncClient, name: str | None) -> WriteResult | None:
         try:
             if if_revision == 0:
                 raise await _nothing_to_delete(client, key, level)
@@ -150,14 +150,14 @@ def _delete_string(
     return Exit.OK
 
 
-async def _nothing_to_delete(client: "AsyncClient", key: bytes, level: "LevelName") -> KvError:
+async def _nothing_to_delete(client: AsyncClient, key: bytes, level: LevelName) -> KvError:
     """The error of a delete on condition that the key does not exist. It changes nothing, so a read decides it."""
     if await client.get(key, level=level) is None:
         return NotFound(f"key '{printable(key, _KEY_CHARS_MAX)}' does not exist")
     return PreconditionFailed(f"key '{printable(key, _KEY_CHARS_MAX)}' exists")
 
 
-async def _delete_key_of_any_type(client: "AsyncClient", key: bytes, level: "LevelName", missing_ok: bool) -> int:
+async def _delete_key_of_any_type(client: AsyncClient, key: bytes, level: LevelName, missing_ok: bool) -> int:
     deleted, _ = await client.delete_keys(key=key, level=level)
     if deleted or missing_ok:
         _show(deleted)
@@ -166,7 +166,7 @@ async def _delete_key_of_any_type(client: "AsyncClient", key: bytes, level: "Lev
     return Exit.ABSENT
 
 
-def _confirmed(selection: _Selection, level: "LevelName") -> bool:
+def _confirmed(selection: _Selection, level: LevelName) -> bool:
     """Ask whether an empty prefix or bound is meant. Raises click.UsageError without a terminal."""
     is_everything = selection.bounds == ALL_KEYS
     if not sys.stdin.isatty():
@@ -188,7 +188,7 @@ def _confirmed(selection: _Selection, level: "LevelName") -> bool:
         return False
 
 
-async def _count(client: "AsyncClient", selection: _Selection, level: "LevelName") -> tuple[int, int | None]:
+async def _count(client: AsyncClient, selection: _Selection, level: LevelName) -> tuple[int, int | None]:
     """The number of keys that would be deleted, and for strings the revision at which they were counted."""
     if selection.all_types:
         return sum(await client.count_keys(**selection.bounds)), None
@@ -198,7 +198,7 @@ async def _count(client: "AsyncClient", selection: _Selection, level: "LevelName
     return counted.deleted, counted.revision
 
 
-async def _refuse_other_types(client: "AsyncClient", selection: _Selection) -> None:
+async def _refuse_other_types(client: AsyncClient, selection: _Selection) -> None:
     """Raises click.UsageError if a delete of strings would leave keys behind without the user's consent."""
     from kvcli.display.typed_keys import other_types
 
@@ -215,7 +215,7 @@ async def _refuse_other_types(client: "AsyncClient", selection: _Selection) -> N
         )
 
 
-async def _delete_strings(client: "AsyncClient", selection: _Selection, level: "LevelName", name: str | None) -> int:
+async def _delete_strings(client: AsyncClient, selection: _Selection, level: LevelName, name: str | None) -> int:
     await _refuse_other_types(client, selection)
     try:
         result = await client.delete_range(
@@ -229,7 +229,7 @@ async def _delete_strings(client: "AsyncClient", selection: _Selection, level: "
     return Exit.OK
 
 
-async def _delete_in_batches(client: "AsyncClient", selection: _Selection, level: "LevelName") -> int:
+async def _delete_in_batches(client: AsyncClient, selection: _Selection, level: LevelName) -> int:
     """Delete at most as many keys as existed at the start, so that it finishes even while a client keeps writing."""
     from kvcli.display.progress import Progress
 

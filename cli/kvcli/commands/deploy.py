@@ -3,7 +3,7 @@
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from kvfleet.deploy.releases import Deployment
     from kvstore.client import AsyncClient
 
-T = TypeVar("T")
 
 _NEW: Final = "new"
 _REPORT_STALL_S: Final = 5.0
@@ -55,10 +54,10 @@ deploy.add_command(deploy_kubernetes.kubernetes)
 deploy.add_command(deploy_kubernetes.manifest)
 
 
-def with_deployments(action: "Callable[[Deployments], Coroutine[Any, Any, T]]") -> T:
+def with_deployments[T](action: Callable[[Deployments], Coroutine[Any, Any, T]]) -> T:
     """Runs `action` with the client that the options describe."""
 
-    async def run(client: "AsyncClient") -> T:
+    async def run(client: AsyncClient) -> T:
         from kvfleet.deploy.deployments import Deployments
 
         return await action(Deployments(client))
@@ -140,7 +139,7 @@ def report(name: str, number: int, detach: bool, changed_settings: Collection[st
         )
         return Exit.OK
 
-    async def follow(deployments: "Deployments") -> "Deployment":
+    async def follow(deployments: Deployments) -> Deployment:
         for host in await deployments.changed_hosts(name):
             output.message(f"{host} {NEW_KEY.format(name=name, host=host)}")
         if not await deployments.leader():
@@ -163,7 +162,7 @@ def report(name: str, number: int, detach: bool, changed_settings: Collection[st
     return Exit.OK if outcome.status is DeploymentStatus.SUCCESS else Exit.REFUSED
 
 
-async def _with_output(deployments: "Deployments", deployment: "Deployment") -> "Deployment":
+async def _with_output(deployments: Deployments, deployment: Deployment) -> Deployment:
     """`deployment` with the output that its host has withheld, if the caller can get it."""
     from kvstore.errors import KvError, LocalError
 
@@ -175,8 +174,8 @@ async def _with_output(deployments: "Deployments", deployment: "Deployment") -> 
 
 
 async def _follow_release(
-    deployments: "Deployments", name: str, number: int, changed_settings: Collection[str]
-) -> "Deployment":
+    deployments: Deployments, name: str, number: int, changed_settings: Collection[str]
+) -> Deployment:
     """Print the progress of a release, then that of its successor, if it has one. Returns the final state."""
     latest = None
     successor = 0  # the number of a newer release that includes this one's change; 0 if there is none
@@ -196,7 +195,7 @@ async def _follow_release(
     return latest
 
 
-def _print_changes(name: str, number: int, previous: "Deployment | None", current: "Deployment") -> None:
+def _print_changes(name: str, number: int, previous: Deployment | None, current: Deployment) -> None:
     """Print what has happened to release `number` between two of its states."""
     already_skipped = {} if previous is None else previous.skipped
     for host in sorted(current.skipped.keys() - already_skipped):
@@ -232,7 +231,7 @@ def status() -> None:
         output.message(visible(f"{problem.detail}; {problem.remedy}"))
 
 
-def _status_row(name: str, service: "ServiceOverview") -> list[str]:
+def _status_row(name: str, service: ServiceOverview) -> list[str]:
     reason = service.canary_progress or service.latest.reason
     serving = f"{service.good} {service.serving}" if service.good else "nothing"  # the release's number and version
     return [
@@ -253,7 +252,7 @@ def history(name: str) -> None:
     """Print the last deployments of a service, the newest last: who made each, what it changed, and why it failed."""
     from kvfleet.deploy.deployments import deployment_to_json
 
-    async def run(deployments: "Deployments") -> list["Deployment"]:
+    async def run(deployments: Deployments) -> list[Deployment]:
         entries = [*await deployments.history(name)]
         if entries and settings().output is Mode.JSON:  # the table has no column for the output
             entries[-1] = await _with_output(deployments, entries[-1])
@@ -265,7 +264,7 @@ def history(name: str) -> None:
     output.write_listing(document, (*_COLUMNS, "CHANGE", "WHY"), rows, settings().output)
 
 
-def _row(deployment: "Deployment") -> list[str]:
+def _row(deployment: Deployment) -> list[str]:
     """The cells for _COLUMNS."""
     from datetime import datetime
 
@@ -320,7 +319,7 @@ def remove(name: str, detach: bool) -> int:
     it: kv stop SERVICE.
     """
 
-    async def run(deployments: "Deployments") -> None:
+    async def run(deployments: Deployments) -> None:
         await deployments.remove(name)
         if not detach:
             if not await deployments.leader():

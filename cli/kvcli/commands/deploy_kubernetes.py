@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -18,19 +18,18 @@ if TYPE_CHECKING:
     from kvfleet.kubernetes.releases import Release, Releases
     from kvstore.client import AsyncClient
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 _NEEDS_IMAGE: Final = "{name!r} is built from a project, which pods cannot install: build an image, and give --image"
 
 _detach = click.option("--detach", is_flag=True, help="Do not wait for the rollout.")
 
 
-def _cluster_options(function: F) -> F:
+def _cluster_options[F: Callable[..., Any]](function: F) -> F:
     function = click.option("--context", metavar="NAME", help="Of kubectl. [default: the current one]")(function)
     return click.option("-n", "--namespace", metavar="NAME", help="[default: that of the context]")(function)
 
 
-def _source_options(function: F) -> F:
+def _source_options[F: Callable[..., Any]](function: F) -> F:
     files = completing.files
     for option in (
         click.option("--secrets", metavar="FILE", shell_complete=files, help="Secret variables, as in a .env file."),
@@ -128,7 +127,7 @@ def manifest(name: str | None, path: str | None, image: str | None, secrets: str
     output.write_result(document, json.dumps(document, indent=2), output_mode())
 
 
-def _releases(name: str, context: str | None, namespace: str | None) -> "Releases":
+def _releases(name: str, context: str | None, namespace: str | None) -> Releases:
     from kvfleet.kubernetes.kubectl import Kubectl
     from kvfleet.kubernetes.releases import Releases
 
@@ -137,7 +136,7 @@ def _releases(name: str, context: str | None, namespace: str | None) -> "Release
 
 def _source(
     name: str | None, path: str | None, image: str | None, secrets: str | None
-) -> "tuple[str, Workload, dict[str, str] | None, set[str]]":
+) -> tuple[str, Workload, dict[str, str] | None, set[str]]:
     """The service's name, its workload, its secrets if they are given, and the other secrets that it has in the
     store.
     """
@@ -167,7 +166,7 @@ def _refuse_missing_secrets(names: set[str]) -> None:
         )
 
 
-def _from_file(path: str, name: str | None, image: str | None) -> "tuple[str, Workload]":
+def _from_file(path: str, name: str | None, image: str | None) -> tuple[str, Workload]:
     import asyncio
 
     from kvfleet.build.environments import PYTHON, lock
@@ -190,7 +189,7 @@ def _from_file(path: str, name: str | None, image: str | None) -> "tuple[str, Wo
     return name, Workload(spec, python, requirements)
 
 
-async def _from_store(client: "AsyncClient", name: str, image: str | None) -> "tuple[Workload, set[str]]":
+async def _from_store(client: AsyncClient, name: str, image: str | None) -> tuple[Workload, set[str]]:
     """The release that serves, with its locked versions and its plain settings; and the names of its secrets."""
     import msgspec
 
@@ -232,7 +231,7 @@ async def _from_store(client: "AsyncClient", name: str, image: str | None) -> "t
     return Workload(spec, release.python or PYTHON, release.requirements), values.keys() - plain.keys()
 
 
-def _follow(releases: "Releases", name: str, release: "Release", detach: bool) -> int:
+def _follow(releases: Releases, name: str, release: Release, detach: bool) -> int:
     """Prints the release's status until it has an outcome. Returns the exit code."""
     if not detach:
         if output_mode() is not Mode.JSON:
@@ -249,11 +248,11 @@ def _follow(releases: "Releases", name: str, release: "Release", detach: bool) -
     return Exit.REFUSED if release.reason else Exit.OK
 
 
-def _status_line(name: str, release: "Release") -> str:
+def _status_line(name: str, release: Release) -> str:
     reason = f": {release.reason}" if release.reason else ""
     return visible(f"{name} {release.workload.version}: {release.status}{reason}")
 
 
-def _summary(release: "Release") -> dict[str, Any]:
+def _summary(release: Release) -> dict[str, Any]:
     version = release.workload.version
     return {"release": release.number, "version": version, "status": str(release.status), "reason": release.reason}

@@ -57,7 +57,7 @@ def doctor(everything: bool, production: bool) -> int:
     return report.exit_code
 
 
-def _print_report(report: "Report", everything: bool) -> None:
+def _print_report(report: Report, everything: bool) -> None:
     output.write_line(report.summary)
     if everything:
         for result in report.results:
@@ -75,7 +75,7 @@ def _print_report(report: "Report", everything: bool) -> None:
     output.write_line(f"{'something is wrong' if report.exit_code else 'fine'}: {tally}{tip}")
 
 
-def _contradictory(scrapes: "list[Scrape]") -> bool:
+def _contradictory(scrapes: list[Scrape]) -> bool:
     """Whether a node is reported as unreachable, although it responds to this command or to its peers' polls.
 
     It may have stalled for a moment, or a packet was lost.
@@ -90,7 +90,7 @@ def _contradictory(scrapes: "list[Scrape]") -> bool:
     return any(member.name in responding and not member.reachable for view in views for member in view.members)
 
 
-async def gather(options: Settings) -> "Evidence":
+async def gather(options: Settings) -> Evidence:
     """Collect the evidence from every node."""
     from kvcli.doctor.report import Evidence
     from kvcli.doctor.service_checks import services
@@ -121,7 +121,7 @@ async def gather(options: Settings) -> "Evidence":
                 deployed = await services(client)
             level = int(cluster_settings["feature_level"])
             bounds = {name: int(row["value"]) for name, row in cluster_settings["settings"].items()}
-        except (KvError, LocalError, KeyError, TypeError, ValueError):
+        except KvError, LocalError, KeyError, TypeError, ValueError:
             bounds = {}  # no quorum: use the defaults
 
     remedies = {

@@ -47,7 +47,7 @@ _CELL_CHARS = 80
 )
 @click.option("--level", type=Choice(["one", "quorum"]), default="quorum", show_default=True, help="Consistency level.")
 @global_options
-def du(prefix: str, database: int | None, depth: int, limit: int, level: "LevelName") -> None:
+def du(prefix: str, database: int | None, depth: int, limit: int, level: LevelName) -> None:
     """Show the keys and their memory by Redis database and by prefix, and the largest keys, of all types. Memory is
     counted as for 'data_bytes_max'. With -o json, every prefix is listed.
 
@@ -66,8 +66,8 @@ def du(prefix: str, database: int | None, depth: int, limit: int, level: "LevelN
 
 
 async def _read(
-    client: "AsyncClient", prefix: bytes, database: int | None, depth: int, limit: int, level: "LevelName"
-) -> "tuple[Usage, list[int]]":
+    client: AsyncClient, prefix: bytes, database: int | None, depth: int, limit: int, level: LevelName
+) -> tuple[Usage, list[int]]:
     """The usage, and the bound in bytes of each database (0: none), which can be read only with a quorum."""
     from kvcli.display.progress import Progress
     from kvstore.model.settings import database_bytes_max
@@ -88,18 +88,18 @@ async def _read(
     return usage, bounds
 
 
-def _totals(rows: "list[PrefixUsage]") -> tuple[int, int]:
+def _totals(rows: list[PrefixUsage]) -> tuple[int, int]:
     """The keys and the bytes of memory of `rows`."""
     return sum(row.keys for row in rows), sum(row.memory_bytes for row in rows)
 
 
-def _databases(usage: "Usage") -> dict[int, tuple[int, int]]:
+def _databases(usage: Usage) -> dict[int, tuple[int, int]]:
     """The keys and the bytes of memory, by number of the database."""
     numbers = sorted({row.database for row in usage.prefixes})
     return {number: _totals([row for row in usage.prefixes if row.database == number]) for number in numbers}
 
 
-def _document(usage: "Usage") -> dict[str, Any]:
+def _document(usage: Usage) -> dict[str, Any]:
     from kvstore.client.results import text_json
     from kvstore.model.dumps import info_json
 
@@ -120,7 +120,7 @@ def _document(usage: "Usage") -> dict[str, Any]:
     }
 
 
-def _show(usage: "Usage", bounds: list[int], limit: int, mode: Mode) -> None:
+def _show(usage: Usage, bounds: list[int], limit: int, mode: Mode) -> None:
     from kvcli.display.progress import human_bytes
     from kvcli.display.typed_keys import INFO_COLUMNS, info_row
 

@@ -50,7 +50,7 @@ def elect(name: str, value: str, ttl: float, listen: bool) -> int:
         return Exit.INTERRUPTED
 
 
-async def _lead(client: "AsyncClient", name: bytes, value: bytes, ttl: float, command: list[str], mode: Mode) -> int:
+async def _lead(client: AsyncClient, name: bytes, value: bytes, ttl: float, command: list[str], mode: Mode) -> int:
     from kvstore.client import Leader
 
     election = client.elect(name, value, ttl)
@@ -67,13 +67,13 @@ async def _lead(client: "AsyncClient", name: bytes, value: bytes, ttl: float, co
         await release_or_warn(election.resign)
 
 
-async def _listen(client: "AsyncClient", name: bytes, mode: Mode) -> int:
+async def _listen(client: AsyncClient, name: bytes, mode: Mode) -> int:
     async for leader in client.elect(name).observe():
         _show(leader, mode)
     return Exit.OK
 
 
-def _show(leader: "Leader | None", mode: Mode) -> None:
+def _show(leader: Leader | None, mode: Mode) -> None:
     if mode is Mode.JSON:
         from kvstore.client.results import key_json, text_json
 

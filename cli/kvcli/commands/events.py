@@ -97,7 +97,7 @@ def follow(stream: str, after: str | None, limit: int | None) -> int:
     """
     position = _after(after)
 
-    async def run(client: "AsyncClient") -> None:
+    async def run(client: AsyncClient) -> None:
         count = 0
         async for event in client.follow(stream, after=position):
             _show(event)
@@ -113,7 +113,7 @@ def follow(stream: str, after: str | None, limit: int | None) -> int:
     return Exit.OK
 
 
-def _show(event: "Event") -> None:
+def _show(event: Event) -> None:
     mode = settings().output
     if mode is Mode.JSON:
         output.write_json(event.to_json())
@@ -199,7 +199,7 @@ def replay(stream: str, group_name: str, ids: tuple[str, ...], after: str | None
     if has_position == bool(ids):  # both or neither
         raise click.UsageError("Give either event IDs or --after.")
 
-    async def move(client: "AsyncClient") -> None:
+    async def move(client: AsyncClient) -> None:
         await check_retained(client, stream, position)
         await client.move_group(stream, group_name, after=position)
 
@@ -283,7 +283,7 @@ def add_webhook(
     kept = {"structured", "tries", "timeout_s"} - given_options("structured", "tries")
     position = _after(after)
 
-    async def run(client: "AsyncClient") -> Webhook:
+    async def run(client: AsyncClient) -> Webhook:
         await check_retained(client, stream, position)
         return await set_webhook(client, name, hook, position, kept)
 
@@ -304,7 +304,7 @@ def list_webhooks() -> None:
     from kvfleet.events.webhooks import consumer_group_name, webhooks_table
     from kvstore.errors import StreamNotFound
 
-    async def run(client: "AsyncClient") -> list[dict[str, Any]]:
+    async def run(client: AsyncClient) -> list[dict[str, Any]]:
         hooks = []
         async for entry in webhooks_table(client).scan():
             try:
@@ -333,7 +333,7 @@ def remove_webhook(name: str) -> int:
     from kvfleet.events.webhooks import consumer_group_name, webhooks_table
     from kvstore.errors import StreamNotFound
 
-    async def run(client: "AsyncClient") -> bool:
+    async def run(client: AsyncClient) -> bool:
         entry = await webhooks_table(client).get(name)
         if entry is None:
             return False

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 @click.option("--level", type=Choice(["one", "quorum"]), default="quorum", show_default=True, help="Consistency level.")
 @global_options
 def export(
-    file: str, prefix: str, strip_prefix: str, form: str, strings_only: bool, strict: bool, level: "LevelName"
+    file: str, prefix: str, strip_prefix: str, form: str, strings_only: bool, strict: bool, level: LevelName
 ) -> None:
     """Write the keys of all types, with their deadlines, to FILE (- is standard output), sorted by key. 'kv import'
     reads all formats. Held locks and elections are left out. Format env holds only strings that do not expire: at
@@ -66,11 +66,11 @@ def export(
 
 
 async def _export(
-    client: "AsyncClient",
-    exporter: "Exporter",
+    client: AsyncClient,
+    exporter: Exporter,
     prefix: bytes,
     form: str,
-    level: "LevelName",
+    level: LevelName,
     file: BinaryIO,
     *,
     quiet: bool,

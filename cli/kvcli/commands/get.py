@@ -50,7 +50,7 @@ _COLUMNS = ["key", "create_revision", "mod_revision", "version", "bytes", "value
 @global_options
 def get(
     key: str,
-    level: "LevelName",
+    level: LevelName,
     max_staleness_ms: int | None,
     min_revision: int | None,
     revision: int | None,
@@ -103,7 +103,7 @@ def get(
     name = key_bytes(key)
     mode = settings().output
 
-    async def show_range(client: "AsyncClient") -> int:
+    async def show_range(client: AsyncClient) -> int:
         typed = _typed_output(client, level, mode, revision)
         if all_types:
             if count_only:
@@ -121,7 +121,7 @@ def get(
             await typed.mention_other_types(name)
         return Exit.OK
 
-    async def show_key(client: "AsyncClient") -> int:
+    async def show_key(client: AsyncClient) -> int:
         record = await client.get(
             name, level=level, max_staleness_ms=max_staleness_ms, min_revision=min_revision, revision=revision
         )
@@ -137,14 +137,14 @@ def get(
     return run_with_client(show_range if prefix else show_key)
 
 
-def _typed_output(client: "AsyncClient", level: "LevelName", mode: Mode, revision: int | None = None) -> "TypedOutput":
+def _typed_output(client: AsyncClient, level: LevelName, mode: Mode, revision: int | None = None) -> TypedOutput:
     from kvcli.transfer.typed_output import TypedOutput
 
     return TypedOutput(client, "quorum" if level == "all" else level, mode, revision=revision)
 
 
 async def _show_other_type(
-    client: "AsyncClient", key: bytes, level: "LevelName", mode: Mode, default: str | None, *, past: bool
+    client: AsyncClient, key: bytes, level: LevelName, mode: Mode, default: str | None, *, past: bool
 ) -> int:
     """Print a key that has no string value: it is a collection, a stream, or absent. Returns the exit code."""
     typed = _typed_output(client, level, mode)
@@ -193,7 +193,7 @@ def _revision_at(at: str) -> int:
     return revision
 
 
-def show_record(key: bytes, record: "Record", mode: Mode, deadlines: Mapping[bytes, int]) -> None:
+def show_record(key: bytes, record: Record, mode: Mode, deadlines: Mapping[bytes, int]) -> None:
     """Print the value of `key`, or its whole record, depending on `mode`."""
     if mode is Mode.JSON:
         output.write_json(_record_json(key, record, deadlines))
@@ -203,7 +203,7 @@ def show_record(key: bytes, record: "Record", mode: Mode, deadlines: Mapping[byt
         output.write_value(record.value, mode)
 
 
-def _record_json(key: bytes, record: "Record", deadlines: Mapping[bytes, int]) -> dict[str, Any]:
+def _record_json(key: bytes, record: Record, deadlines: Mapping[bytes, int]) -> dict[str, Any]:
     from kvstore.client.results import record_json
 
     item = record_json(key, record)
@@ -212,7 +212,7 @@ def _record_json(key: bytes, record: "Record", deadlines: Mapping[bytes, int]) -
     return item
 
 
-def _count(page: "RangePage", mode: Mode) -> None:
+def _count(page: RangePage, mode: Mode) -> None:
     if mode is Mode.JSON:
         output.write_json({"revision": page.revision, "count": page.count, "records": [], "cursor": None})
     elif mode is Mode.TABLE:
@@ -221,7 +221,7 @@ def _count(page: "RangePage", mode: Mode) -> None:
         output.write_line(str(page.count))
 
 
-async def show_pages(pages: "AsyncIterator[RangePage]", keys_only: bool, mode: Mode, typed: "TypedOutput") -> None:
+async def show_pages(pages: AsyncIterator[RangePage], keys_only: bool, mode: Mode, typed: TypedOutput) -> None:
     """Print the keys and values of all pages; in JSON also their deadlines."""
     if mode is Mode.JSON:
         await _list_json(pages, keys_only, typed)
@@ -237,7 +237,7 @@ async def show_pages(pages: "AsyncIterator[RangePage]", keys_only: bool, mode: M
         output.write_rows(_COLUMNS[:-1] if keys_only else _COLUMNS, rows, mode)
 
 
-def _listed(key: bytes, record: "Record", keys_only: bool, mode: Mode) -> bytes:
+def _listed(key: bytes, record: Record, keys_only: bool, mode: Mode) -> bytes:
     """What a list prints for one key, in simple or raw mode."""
     if mode is Mode.RAW:
         return key + b"\n" if keys_only else record.value
@@ -245,7 +245,7 @@ def _listed(key: bytes, record: "Record", keys_only: bool, mode: Mode) -> bytes:
     return f"{line}\n".encode()
 
 
-async def _list_json(pages: "AsyncIterator[RangePage]", keys_only: bool, typed: "TypedOutput") -> None:
+async def _list_json(pages: AsyncIterator[RangePage], keys_only: bool, typed: TypedOutput) -> None:
     """Stream the JSON document, so that a long list is never held in memory."""
     cursor: str | None = None
     is_first_page = True
@@ -265,7 +265,7 @@ async def _list_json(pages: "AsyncIterator[RangePage]", keys_only: bool, typed: 
     output.write_line(f'], "cursor": {json.dumps(cursor)}}}')
 
 
-def _row(key: bytes, record: "Record", keys_only: bool = False) -> list[str]:
+def _row(key: bytes, record: Record, keys_only: bool = False) -> list[str]:
     # A pending write at level one has no revisions yet.
     numbers = (record.create_revision, record.mod_revision, record.version)
     row = [printable(key, _CELL_CHARS), *(str(number or "-") for number in numbers), str(len(record.value))]

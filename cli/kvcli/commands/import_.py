@@ -31,7 +31,7 @@ _FORMS = ["ndjson", "json", "env", "etcd", "consul"]
 class _Options(NamedTuple):
     """The options that say how the keys are written, whatever their source."""
 
-    level: "LevelName"
+    level: LevelName
     in_flight: int
     give_up_s: float
     delete_extra: bool
@@ -109,7 +109,7 @@ def import_(
     skip_too_large: bool,
     skip_leased: bool,
     ttl: float | None,
-    level: "LevelName",
+    level: LevelName,
     in_flight: int,
     give_up: float,
 ) -> int:
@@ -167,7 +167,7 @@ def import_(
         source = sys.stdin.buffer if name == "-" else stack.enter_context(open(name, "rb"))
         start = source.tell() if _is_regular_file(source) else None
 
-        def read() -> "Items":
+        def read() -> Items:
             if start is not None:
                 source.seek(start)
             return from_file(
@@ -189,21 +189,21 @@ def _require_folder(prefix: bytes) -> None:
         raise click.UsageError("--delete-extra requires a --prefix that ends in / or :, since 'app' includes 'apple'.")
 
 
-def _is_regular_file(source: "BinaryIO") -> bool:
+def _is_regular_file(source: BinaryIO) -> bool:
     try:
         return stat.S_ISREG(os.fstat(source.fileno()).st_mode)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 
-def _from_files(name: str, read: "Callable[[], Items]", prefix: bytes, options: _Options, *, rereadable: bool) -> int:
+def _from_files(name: str, read: Callable[[], Items], prefix: bytes, options: _Options, *, rereadable: bool) -> int:
     """Import a file, a pipe or a directory, whose keys get `prefix`. Returns the exit code."""
     from kvcli.transfer.import_report import print_summary
     from kvcli.transfer.importer import Summary
     from kvcli.transfer.read_ahead import HasErrors, read_ahead
     from kvcli.transfer.transaction import CannotDelete, NotAtomic
 
-    async def run(client: "AsyncClient") -> int:
+    async def run(client: AsyncClient) -> int:
         try:
             source = await read_ahead(read, can_be_read_twice=rereadable)
         except asyncio.CancelledError:
@@ -222,7 +222,7 @@ def _from_files(name: str, read: "Callable[[], Items]", prefix: bytes, options: 
     return run_with_client(run)
 
 
-async def _write_source(client: "AsyncClient", source: "Source", prefix: bytes, options: _Options) -> int:
+async def _write_source(client: AsyncClient, source: Source, prefix: bytes, options: _Options) -> int:
     """Write `source` at one revision, or else key by key. Raises NotAtomic if --delete-extra rules the latter out."""
     from kvcli.transfer.dry_run import preview
     from kvcli.transfer.import_report import print_preview, print_summary
@@ -245,7 +245,7 @@ async def _write_source(client: "AsyncClient", source: "Source", prefix: bytes, 
     return print_summary(summary, source.total)
 
 
-def _redis_source(url: str, database: int | None, strip: bytes, prefix: bytes, skip_too_large: bool) -> "RedisSource":
+def _redis_source(url: str, database: int | None, strip: bytes, prefix: bytes, skip_too_large: bool) -> RedisSource:
     from kvcli.transfer.data_files import Renaming
     from kvcli.transfer.redis_source import RedisSource, parse_url
     from kvstore.model.primitives import database_prefix
@@ -261,9 +261,7 @@ def _redis_source(url: str, database: int | None, strip: bytes, prefix: bytes, s
     return RedisSource(server, Renaming(strip, database_prefix(target) + prefix), skip_too_large)
 
 
-async def _from_redis(
-    client: "AsyncClient", redis: "RedisSource", options: _Options, *, verify: bool, shard: bool
-) -> int:
+async def _from_redis(client: AsyncClient, redis: RedisSource, options: _Options, *, verify: bool, shard: bool) -> int:
     """Import the keys of a Redis server. Returns the exit code."""
     from kvcli.transfer.dry_run import preview
     from kvcli.transfer.import_report import print_preview, print_summary
@@ -284,7 +282,7 @@ async def _from_redis(
     return print_preview(changes)
 
 
-async def _copy(client: "AsyncClient", redis: "RedisSource", options: _Options, *, verify: bool) -> "Summary":
+async def _copy(client: AsyncClient, redis: RedisSource, options: _Options, *, verify: bool) -> Summary:
     """Write the keys of a Redis server, and then compare both sides, if `verify` is set."""
     from kvcli.display.progress import Progress
     from kvcli.transfer.verification import compare, delete_extra_keys
@@ -307,8 +305,8 @@ async def _copy(client: "AsyncClient", redis: "RedisSource", options: _Options, 
 
 
 async def _import(
-    client: "AsyncClient", options: _Options, total: int | None, run: "Callable[[Importer], Awaitable[Summary]]"
-) -> "Summary":
+    client: AsyncClient, options: _Options, total: int | None, run: Callable[[Importer], Awaitable[Summary]]
+) -> Summary:
     """The summary of `run` with a new importer, also after Ctrl-C."""
     from kvcli.display.progress import Progress
     from kvcli.transfer.importer import Importer
@@ -327,7 +325,7 @@ async def _import(
         except asyncio.CancelledError:
             _survive_interrupt()
             return importer.summary
-        except (OSError, LocalError):
+        except OSError, LocalError:
             progress.message(
                 f"{plural(importer.summary.keys, 'key was', 'keys were')} imported; the rest could not be read"
             )

@@ -53,7 +53,7 @@ def move(file: str, number: int, to: str) -> None:
     _print_keys(file, move_key(file, number, to))
 
 
-def _print_keys(file: str, ring: "KeyRing") -> None:
+def _print_keys(file: str, ring: KeyRing) -> None:
     mode = output_mode()
     others = [number for number in ring.keys if number != ring.active]
     if mode is Mode.JSON:

@@ -58,7 +58,7 @@ def keep_alive(lease_id: int, once: bool) -> int:
     return run_with_client(lambda client: _keep_alive(client, lease_id, once, mode))
 
 
-async def _keep_alive(client: "AsyncClient", lease_id: int, once: bool, mode: Mode) -> int:
+async def _keep_alive(client: AsyncClient, lease_id: int, once: bool, mode: Mode) -> int:
     from kvstore.client.leases import sleep_until
     from kvstore.client.retry import Pacing
 

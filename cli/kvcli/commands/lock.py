@@ -62,7 +62,7 @@ def lock(name: str, ttl: float, wait_s: float | None) -> int:
     return run_with_client(lambda client: _hold(client, key_bytes(name), ttl, wait_s, command))
 
 
-async def _hold(client: "AsyncClient", name: bytes, ttl: float, wait_s: float | None, command: list[str]) -> int:
+async def _hold(client: AsyncClient, name: bytes, ttl: float, wait_s: float | None, command: list[str]) -> int:
     mutex = client.lock(name, ttl, value=f"pid {os.getpid()} on {socket.gethostname()}".encode())
     try:
         with Tasks("progress") as tasks:
@@ -74,7 +74,7 @@ async def _hold(client: "AsyncClient", name: bytes, ttl: float, wait_s: float | 
     return await run_and_release(command, mutex, mutex.release, "the lock")
 
 
-async def _report_holder(client: "AsyncClient", name: bytes) -> None:
+async def _report_holder(client: AsyncClient, name: bytes) -> None:
     from kvstore.client.locks import holder
 
     await asyncio.sleep(_REPORT_AFTER_S)

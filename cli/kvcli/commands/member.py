@@ -92,7 +92,7 @@ def remove(name: str, force: bool) -> None:
         lost_writes = await client.remove_member(name, force=force)
         try:
             view = await client.cluster()
-        except (KvError, LocalError):  # the removal has succeeded all the same
+        except KvError, LocalError:  # the removal has succeeded all the same
             return lost_writes, 0
         # The node that responds may not have received the removal.
         remaining = [other for other in view.members if other.name != name]
@@ -226,7 +226,7 @@ def unfence(directory: str) -> int:
     return Exit.OK
 
 
-def _describe_survivor(survivor: "Survivor", last_write_ms: int) -> None:
+def _describe_survivor(survivor: Survivor, last_write_ms: int) -> None:
     if survivor.is_backup:
         output.message(f"{survivor.path}: a backup")
     else:
@@ -246,7 +246,7 @@ def _describe_survivor(survivor: "Survivor", last_write_ms: int) -> None:
         output.continued(f"passed over {damage}")
 
 
-def _describe_result(state: "RecoveredState") -> None:
+def _describe_result(state: RecoveredState) -> None:
     output.message(f"using the log of {state.log.chosen.path}, because {state.log.reason}")
     output.continued(f"it ends at revision {state.revision}")
     if state.uncommitted:

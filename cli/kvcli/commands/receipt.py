@@ -43,7 +43,7 @@ def receipt(receipt_id: str, wait: bool) -> int:
     return _EXITS[result.state]
 
 
-def _show(result: "Receipt", mode: Mode) -> None:
+def _show(result: Receipt, mode: Mode) -> None:
     if mode is Mode.JSON:
         from kvstore.client.results import receipt_json
 

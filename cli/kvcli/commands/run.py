@@ -30,7 +30,7 @@ def run(name: str) -> int:
         output.write_bytes(data)
         output.flush()
 
-    async def execute(client: "AsyncClient") -> int:
+    async def execute(client: AsyncClient) -> int:
         return await remote_run.run(client, name, words, write)
 
     return run_with_client(execute)

@@ -79,7 +79,7 @@ def add(
         )
     )
 
-    async def run(client: "AsyncClient") -> tuple[Schedule, str]:
+    async def run(client: AsyncClient) -> tuple[Schedule, str]:
         """Store the schedule. Returns it, and the reason why it will not run, or ""."""
         old = await _stored_schedule(client, name)
         definition = new if old is None else _continuing(old, new, given)
@@ -96,7 +96,7 @@ def add(
     output.write_result(document, text, settings().output)
 
 
-async def _stored_schedule(client: "AsyncClient", name: str) -> "Schedule | None":
+async def _stored_schedule(client: AsyncClient, name: str) -> Schedule | None:
     """The schedule of this name; None if there is none that the caller can read."""
     from kvfleet.events.schedules import schedules_table
     from kvstore.client.tables import NotARow
@@ -108,7 +108,7 @@ async def _stored_schedule(client: "AsyncClient", name: str) -> "Schedule | None
     return None
 
 
-def _continuing(old: "Schedule", new: "Schedule", given: set[str]) -> "Schedule":
+def _continuing(old: Schedule, new: Schedule, given: set[str]) -> Schedule:
     """`new` as the successor of `old`, with the old values of the options that were not `given`."""
     from msgspec.structs import replace
 
@@ -121,7 +121,7 @@ def _continuing(old: "Schedule", new: "Schedule", given: set[str]) -> "Schedule"
     return new
 
 
-async def _hosts(client: "AsyncClient") -> "list[Host] | None":
+async def _hosts(client: AsyncClient) -> list[Host] | None:
     """The hosts that are alive; None if the caller cannot read them."""
     from kvfleet.registry.rows import hosts_table
     from kvstore.client.tables import NotARow
@@ -129,7 +129,7 @@ async def _hosts(client: "AsyncClient") -> "list[Host] | None":
 
     try:
         return [entry.row async for entry in hosts_table(client).scan()]
-    except (Forbidden, NotARow):
+    except Forbidden, NotARow:
         return None
 
 
@@ -146,7 +146,7 @@ def list_() -> None:
     from kvfleet.events.schedules import last_runs_table, next_due_ms, no_runner_reason, schedules_table
     from kvfleet.registry.checks import wall_ms
 
-    async def run(client: "AsyncClient") -> list[dict[str, Any]]:
+    async def run(client: AsyncClient) -> list[dict[str, Any]]:
         runs = {entry.key: entry.row async for entry in last_runs_table(client).scan()}
         rows = []
         hosts = await _hosts(client)
@@ -185,7 +185,7 @@ def remove(name: str) -> int:
     """Remove the schedule NAME. A running command is not stopped. Exit code 1 if there is no such schedule."""
     from kvfleet.events.schedules import last_runs_table, schedules_table
 
-    async def run(client: "AsyncClient") -> bool:
+    async def run(client: AsyncClient) -> bool:
         if await schedules_table(client).get(name) is None:
             return False
         await schedules_table(client).delete(name)

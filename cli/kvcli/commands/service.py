@@ -56,7 +56,7 @@ def show(name: str) -> int:
     return Exit.OK if instances else Exit.ABSENT
 
 
-def _row(instance: "FoundInstance") -> list[str]:
+def _row(instance: FoundInstance) -> list[str]:
     state = "maintenance" if instance.maintenance else str(instance.health_status.status)
     reason = instance.maintenance or instance.health_status.error_message
     if instance.restarts:
@@ -153,14 +153,14 @@ def maintenance(instance_id: str, reason: str, end: bool, host: str | None) -> N
 
 
 def _edit(
-    host: str, instance_id: str, change: "Callable[[ServiceInstance], ServiceInstance | None]"
-) -> "ServiceInstance | None":
+    host: str, instance_id: str, change: Callable[[ServiceInstance], ServiceInstance | None]
+) -> ServiceInstance | None:
     from kvfleet.registry.rows import edit_instance
 
     return run_with_client(lambda client: edit_instance(client, host, instance_id, change))
 
 
-def _print_result(instance: "ServiceInstance", state: str) -> None:
+def _print_result(instance: ServiceInstance, state: str) -> None:
     from kvfleet.registry.rows import row_to_dict
 
     output.write_result(row_to_dict(instance), f"{visible(instance.id)} is {state}", settings().output)

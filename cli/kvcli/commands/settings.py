@@ -60,7 +60,7 @@ def set_(name: str, value: int) -> None:
         output.message(f"{name!r} is now {result['settings'][name]['value']}")
 
 
-async def _change(client: "AsyncClient", name: str, value: int) -> dict[str, Any]:
+async def _change(client: AsyncClient, name: str, value: int) -> dict[str, Any]:
     try:
         return await client.change_setting(name, value)
     except BadRequest as error:

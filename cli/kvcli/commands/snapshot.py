@@ -62,7 +62,7 @@ def snapshot() -> None:
 )
 @setting_flags(KEY_SETTINGS)
 @global_options
-def save(file: str, level: "LevelName", config_path: str | None, **flags: Any) -> None:
+def save(file: str, level: LevelName, config_path: str | None, **flags: Any) -> None:
     """Save a consistent backup of the running store to FILE (- is standard output).
 
     FILE is created or replaced only when the backup is complete and verified. Standard output, pipes and
@@ -195,7 +195,7 @@ def restore(file: str, without_auth: bool, config_path: str | None, **flags: Any
         output.continued(f"do the same for {', '.join(config.peers)}, then start all of them with the same settings")
 
 
-def _inspect(file: str, vault: "Vault") -> "BackupSummary | _SealedBackup":
+def _inspect(file: str, vault: Vault) -> BackupSummary | _SealedBackup:
     """Check a saved backup, as far as the keys in `vault` allow."""
     from kvstore.node.recovery.new_cluster import inspect
     from kvstore.storage.backup_files import BackupDisk
@@ -212,7 +212,7 @@ def _show_sealed(file: str, key_id: int) -> None:
     output.write_result(document, f"{file}: encrypted with key {key_id}, {size:,} bytes", output_mode())
 
 
-def _show(file: str, backup: "BackupSummary") -> None:
+def _show(file: str, backup: BackupSummary) -> None:
     is_encrypted = bool(backup.snapshot.key_id)
     summary = {
         "file": file,
@@ -243,7 +243,7 @@ def _show(file: str, backup: "BackupSummary") -> None:
         output.write_line(f"{file}: revision {backup.revision}, {keys}, {backup.snapshot.size:,} bytes, {last_write}")
 
 
-def _types(backup: "BackupSummary") -> str:
+def _types(backup: BackupSummary) -> str:
     from kvcli.display.typed_keys import counted_types
 
     strings = backup.keys - backup.collections - backup.streams

@@ -59,7 +59,7 @@ def show_cluster() -> None:
     _show(run_with_client(lambda client: _fetch_status(client, options)), options.output)
 
 
-async def _fetch_status(client: "AsyncClient", options: Settings) -> dict[str, Any]:
+async def _fetch_status(client: AsyncClient, options: Settings) -> dict[str, Any]:
     """The cluster's status, preferably from a node that knows the leader: a removed or isolated member reports stale
     data.
     """
@@ -107,7 +107,7 @@ async def _watch(options: Settings, interval_s: float) -> None:
             await asyncio.sleep(interval_s)
 
 
-async def _picture(client: "AsyncClient") -> "Text":
+async def _picture(client: AsyncClient) -> Text:
     """The status to draw, or the error if the cluster does not respond."""
     from rich.text import Text
 

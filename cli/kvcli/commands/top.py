@@ -66,7 +66,7 @@ async def _top(
         await asyncio.sleep(first_interval_s)
         if not as_json and sys.stdout.isatty() and frames_max != 1:
 
-            async def next_picture() -> "RenderableType":
+            async def next_picture() -> RenderableType:
                 return picture(await frames.next(), _width())
 
             await redraw(next_picture, interval_s, frames_max)
@@ -98,7 +98,7 @@ class _Frames:
     That may be several rounds old: a load balancer leads to only one node in each round.
     """
 
-    def __init__(self, scraper: "Scraper") -> None:
+    def __init__(self, scraper: Scraper) -> None:
         self._scraper = scraper
         self._previous: dict[str | None, Scrape] = {}  # by node
 
@@ -106,14 +106,14 @@ class _Frames:
         """Scrape the first round. Raises an error if no node responds."""
         await self._scrape()
 
-    async def next(self) -> "Frame":
+    async def next(self) -> Frame:
         """The next frame. Raises an error if no node responds."""
         from kvcli.top.frame import frame
 
         before = list(self._previous.values())
         return frame(await self._scrape(), before)
 
-    async def _scrape(self) -> "list[Scrape]":
+    async def _scrape(self) -> list[Scrape]:
         scrapes = await self._scraper.round()
         failures = [scrape.view for scrape in scrapes if isinstance(scrape.view, Exception)]
         if len(failures) == len(scrapes):

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     help="A retry with the same key is applied only once. [default: random]",
 )
 @global_options
-def txn(level: "LevelName", idempotency_key: str | None) -> int:
+def txn(level: LevelName, idempotency_key: str | None) -> int:
     """Run a transaction from standard input. If all comparisons hold, the first list of requests is executed, otherwise
     the second, all at one revision. Exit code 0 if they held, otherwise 1.
 
@@ -76,7 +76,7 @@ def txn(level: "LevelName", idempotency_key: str | None) -> int:
     return Exit.OK if result.succeeded else Exit.ABSENT
 
 
-def _show(result: "TxnResult", mode: Mode) -> None:
+def _show(result: TxnResult, mode: Mode) -> None:
     if mode is Mode.JSON:
         results = [_json(step) for step in result.results]
         output.write_json({"succeeded": result.succeeded, "revision": result.revision, "results": results})
@@ -87,7 +87,7 @@ def _show(result: "TxnResult", mode: Mode) -> None:
         _show_step(step, mode)
 
 
-def _show_step(step: "StepDone", mode: Mode) -> None:
+def _show_step(step: StepDone, mode: Mode) -> None:
     from kvstore.client import txn as steps
 
     if isinstance(step, (steps.GetDone, steps.RangeDone)):
@@ -114,7 +114,7 @@ def _show_step(step: "StepDone", mode: Mode) -> None:
         output.write_line(f"acknowledged {step.events}")
 
 
-def _json(step: "StepDone") -> dict[str, Any]:
+def _json(step: StepDone) -> dict[str, Any]:
     from kvstore.client import txn as steps
     from kvstore.client.results import key_json, record_json
 

@@ -110,7 +110,7 @@ def admit(name: str, out: Path | None, redis_db: tuple[int, ...], yes: bool, **p
         if "" in values and not yes:
             raise click.UsageError(f"--{option} is empty, so it matches everything. If that is meant, add --yes.")
 
-    async def set_up(client: "AsyncClient") -> tuple[list[dict[str, Any]], bool]:
+    async def set_up(client: AsyncClient) -> tuple[list[dict[str, Any]], bool]:
         """Create what is missing. Returns the role's permissions, and whether authentication is enabled."""
         is_new_user = all(existing["name"] != name for existing in await client.users())
         application_profile.check_folder(folder, name, settings(), is_new_user=is_new_user)

@@ -69,12 +69,12 @@ def watch(key: str | None, prefix: str | None, start: int | None, previous: bool
         return run_with_client(
             lambda client: _follow(client, watched_key, watched_prefix, start, previous, limit, mode, handler)
         )
-    except (KeyboardInterrupt, click.Abort):
+    except KeyboardInterrupt, click.Abort:
         return Exit.INTERRUPTED
 
 
 async def _follow(
-    client: "AsyncClient",
+    client: AsyncClient,
     key: bytes | None,
     prefix: bytes | None,
     start: int | None,
@@ -101,7 +101,7 @@ async def _follow(
     return Exit.OK
 
 
-async def _run_handler(event: "WatchEvent", handler: Sequence[str], mode: Mode) -> int:
+async def _run_handler(event: WatchEvent, handler: Sequence[str], mode: Mode) -> int:
     """Run the command for one change. Returns its exit code, or 128 plus the number of a fatal signal."""
     variables = {"KV_WATCH_EVENT": event.kind, "KV_WATCH_REVISION": str(event.revision)}
     if b"\0" not in event.key:  # a variable cannot contain NUL; the JSON document has the key
@@ -110,7 +110,7 @@ async def _run_handler(event: "WatchEvent", handler: Sequence[str], mode: Mode) 
     return await run_with_input(handler, variables, standard_input)
 
 
-def _show(event: "WatchEvent", previous: bool, mode: Mode) -> None:
+def _show(event: WatchEvent, previous: bool, mode: Mode) -> None:
     if mode is Mode.JSON:
         output.write_json(event.to_json())
     elif mode is Mode.RAW:

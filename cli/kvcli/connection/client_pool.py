@@ -4,7 +4,7 @@ endpoints and credentials. Outside the shell, each command opens and closes its 
 
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from kvcli.connection.credentials import Credentials
 
@@ -14,27 +14,26 @@ if TYPE_CHECKING:
     from kvcli.connection.settings import Settings
     from kvstore.client import AsyncClient
 
-T = TypeVar("T")
 
 _CLIENTS_MAX = 8
-_current_pool: "ClientPool | None" = None
+_current_pool: ClientPool | None = None
 
 
 class ClientPool:
     """Open clients, on `runner`'s loop. At most _CLIENTS_MAX: the oldest one is closed for a new one."""
 
-    def __init__(self, runner: "asyncio.Runner") -> None:
+    def __init__(self, runner: asyncio.Runner) -> None:
         self.runner = runner
         self._clients: dict[tuple[Any, ...], AsyncClient] = {}
 
-    def run(
-        self, settings: "Settings", credentials: Credentials, action: "Callable[[AsyncClient], Coroutine[Any, Any, T]]"
+    def run[T](
+        self, settings: Settings, credentials: Credentials, action: Callable[[AsyncClient], Coroutine[Any, Any, T]]
     ) -> T:
         """Run `action`. Ctrl-C raises KeyboardInterrupt and leaves the client open."""
         return self.runner.run(self._run_with_client(settings, credentials, action))
 
-    async def _run_with_client(
-        self, settings: "Settings", credentials: Credentials, action: "Callable[[AsyncClient], Coroutine[Any, Any, T]]"
+    async def _run_with_client[T](
+        self, settings: Settings, credentials: Credentials, action: Callable[[AsyncClient], Coroutine[Any, Any, T]]
     ) -> T:
         key = (settings.endpoints, settings.timeout_s, settings.tls, *credentials)
         client = self._clients.get(key)
@@ -62,7 +61,7 @@ def current_pool() -> ClientPool | None:
 
 
 @contextmanager
-def pooled_clients() -> "Iterator[ClientPool]":
+def pooled_clients() -> Iterator[ClientPool]:
     """Make the commands in the block share clients that stay open until it ends."""
     import asyncio
 

@@ -28,7 +28,7 @@ class Credentials(NamedTuple):
 
 
 # Passwords cached by `kv shell`, so that it prompts once. None outside a shell.
-_remembered: "dict[Identity, str] | None" = None
+_remembered: dict[Identity, str] | None = None
 
 
 @contextmanager

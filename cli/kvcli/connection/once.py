@@ -3,7 +3,7 @@
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -12,10 +12,8 @@ from kvcli.exit_codes import has_unknown_outcome, of_write
 from kvstore.errors import CannotConnect, KvError, LocalError
 from kvstore.util.shell import shell_line
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def write_options(command: F) -> F:
+def write_options[F: Callable[..., Any]](command: F) -> F:
     """Decorator: adds `--level`, `--if-revision` and `--idempotency-key`."""
     for option in (
         click.option(

@@ -50,7 +50,7 @@ def variables_that_set(*names: str) -> list[str]:
     return variables
 
 
-def _sources() -> "list[Source]":
+def _sources() -> list[Source]:
     from kvstore.client import config
 
     try:
@@ -60,14 +60,14 @@ def _sources() -> "list[Source]":
 
 
 @lru_cache(maxsize=1)
-def _read(path: str) -> "Source":
+def _read(path: str) -> Source:
     """Read the profile. It is cached, because the file may be a pipe, which can be read only once."""
     from kvstore.client import config
 
     return config.profile(path)
 
 
-def cluster_directory() -> "Path | None":
+def cluster_directory() -> Path | None:
     """The directory of `kv cluster init`, if the profile is in one."""
     from pathlib import Path
 

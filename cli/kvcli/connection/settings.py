@@ -29,7 +29,7 @@ class Settings:
     endpoints: tuple[str, ...]
     chosen_output: Mode | None
     timeout_s: float
-    tls: "Tls | None" = None
+    tls: Tls | None = None
     identity: Identity = field(default_factory=Identity)
 
     @property
@@ -59,7 +59,7 @@ class Settings:
         timeout_s: float | None = None,
         credentials: Credentials | None = None,
         sessions: bool = True,
-    ) -> "AsyncClient":
+    ) -> AsyncClient:
         """A client; the options provide the defaults. Raises click.UsageError or BadCertificates."""
         from kvstore.client import AsyncClient
 

@@ -32,7 +32,7 @@ def interval_option(default_s: float, help_text: str) -> Callable[[Callable[...,
 
 
 async def redraw(
-    next_picture: Callable[[], Awaitable["RenderableType"]], interval_s: float, frames: int | None = None
+    next_picture: Callable[[], Awaitable[RenderableType]], interval_s: float, frames: int | None = None
 ) -> None:
     """Draw the result of `next_picture` every `interval_s`, at most `frames` times, or until q is pressed."""
     from rich.live import Live

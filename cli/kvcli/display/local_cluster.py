@@ -37,7 +37,7 @@ def print_cluster(document: dict[str, Any], mode: Mode) -> None:
         output.message("the link proxies do not respond")
 
 
-def print_differences(roster: "Roster", directory: Path) -> None:
+def print_differences(roster: Roster, directory: Path) -> None:
     """Say where the members differ from the nodes of the directory."""
     for name in roster.removed:
         output.message(f"{name} is not a member of the cluster")
@@ -54,7 +54,7 @@ def print_differences(roster: "Roster", directory: Path) -> None:
         output.message(f"{name} is a member, but runs outside {directory}: 'kv cluster' does not start or stop it")
 
 
-def print_links(cluster: "Cluster", mode: Mode) -> None:
+def print_links(cluster: Cluster, mode: Mode) -> None:
     """Print the links that have a fault, for `partition` and `heal`."""
     from kvcluster import faults
 
@@ -65,7 +65,7 @@ def print_links(cluster: "Cluster", mode: Mode) -> None:
         _write_links(links, mode)
 
 
-def print_nodes(cluster: "Cluster", names: list[str], mode: Mode) -> None:
+def print_nodes(cluster: Cluster, names: list[str], mode: Mode) -> None:
     """Print the nodes that a command changed, with their current state."""
     nodes = []
     for name in names:

@@ -82,7 +82,7 @@ def _nines(document: dict[str, Any], name: str) -> list[float]:
     return values
 
 
-def _draw_layouts(axes: "Axes", document: dict[str, Any]) -> None:
+def _draw_layouts(axes: Axes, document: dict[str, Any]) -> None:
     """Draw a bar for each layout and level, labelled with its downtime in a year."""
     rows = document["rows"]
     if len(rows) > _LAYOUTS_MAX:
@@ -107,7 +107,7 @@ def _draw_layouts(axes: "Axes", document: dict[str, Any]) -> None:
     axes.set_title(f"Availability, and downtime per year,\nif {assumption(document)}", loc="left", pad=14)
 
 
-def _draw_sizes(axes: "Axes", document: dict[str, Any]) -> None:
+def _draw_sizes(axes: Axes, document: dict[str, Any]) -> None:
     """Draw both formulas for QUORUM over the number of nodes."""
     nodes = [row["n"] for row in document["rows"]]
     _curves(axes, nodes, _nines(document, "documented"), _nines(document, "raft"))
@@ -122,7 +122,7 @@ def _draw_sizes(axes: "Axes", document: dict[str, Any]) -> None:
     axes.set_title(f"QUORUM if {assumption(document)}, independently", loc="left", pad=14)
 
 
-def _curves(axes: "Axes", nodes: list[int], documented: list[float], exact: list[float]) -> None:
+def _curves(axes: Axes, nodes: list[int], documented: list[float], exact: list[float]) -> None:
     """Draw the nines of both formulas, and mark the gap between them at even sizes."""
     even = [i for i, n in enumerate(nodes) if n % 2 == 0]
     axes.plot(
@@ -151,7 +151,7 @@ def _curves(axes: "Axes", nodes: list[int], documented: list[float], exact: list
                       color=_DOCUMENTED, fontsize=9.5, ha="center", va="bottom")  # fmt: skip
 
 
-def _scales(axes: "Axes", top: float) -> None:
+def _scales(axes: Axes, top: float) -> None:
     """Draw the vertical scales, up to `top` nines: availability on the left, downtime on the right."""
     height = max(1.0, top) * 1.12  # room for the labels
     step = math.ceil(height / 9)

@@ -65,7 +65,7 @@ def human_bytes(size: int) -> str:
     raise AssertionError(size)
 
 
-def _bar() -> "Bar":
+def _bar() -> Bar:
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn
     from rich.progress import Progress as Bar

@@ -31,7 +31,7 @@ def counted_types(counts: Mapping[str, int]) -> str:
     return f"{', '.join(most)} and {last}" if most else last
 
 
-def other_types(counts: "KeyCounts") -> str | None:
+def other_types(counts: KeyCounts) -> str | None:
     """The keys of a range that are not strings; None if there are none."""
     if not counts.collections and not counts.streams:
         return None

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from kvstore.client import AsyncClient
 
 
-async def services(client: "AsyncClient") -> Outcome | None:
+async def services(client: AsyncClient) -> Outcome | None:
     """Crashes, missing instances and skipped hosts. None without the platform, agents, or access to `fleet/`."""
     if find_spec("kvfleet") is None:
         return None
@@ -21,7 +21,7 @@ async def services(client: "AsyncClient") -> Outcome | None:
         from kvfleet.deploy.overview import overview
 
         fleet = await overview(client)
-    except (KvError, LocalError):
+    except KvError, LocalError:
         return None
 
     ready = sum(service.ready for service in fleet.services.values())

@@ -1,7 +1,7 @@
 """Calls the agent of this host from a command."""
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from kvcli import output
 from kvcli.options import run_with_client, settings
@@ -9,10 +9,8 @@ from kvcli.options import run_with_client, settings
 if TYPE_CHECKING:
     from kvfleet.client import AgentClient
 
-T = TypeVar("T")
 
-
-def run_with_agent(action: "Callable[[AgentClient], Awaitable[T]]", token: str | None = None) -> T:
+def run_with_agent[T](action: Callable[[AgentClient], Awaitable[T]], token: str | None = None) -> T:
     """Run `action` with a client of the agent, and return its result. Raises NoAgent."""
     import asyncio
 
@@ -25,7 +23,7 @@ def run_with_agent(action: "Callable[[AgentClient], Awaitable[T]]", token: str |
     return asyncio.run(run())
 
 
-def run_with_agent_login(action: "Callable[[AgentClient], Awaitable[T]]") -> T:
+def run_with_agent_login[T](action: Callable[[AgentClient], Awaitable[T]]) -> T:
     """Like `run_with_agent`, but with the user's token. Registrations do not depend on the store, so if the login
     fails, the agent decides whether it was needed.
     """

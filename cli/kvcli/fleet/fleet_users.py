@@ -13,13 +13,13 @@ if TYPE_CHECKING:
     from kvstore.client import AsyncClient
 
 
-def set_up(user: str, give_roles: "Callable[[AsyncClient, str | None], Awaitable[list[str]]]") -> None:
+def set_up(user: str, give_roles: Callable[[AsyncClient, str | None], Awaitable[list[str]]]) -> None:
     """Calls `give_roles` with the password for a new user: KV_NEW_PASSWORD, or a random one, which is printed."""
     from kvfleet.agent.access import has_user
 
     preset_password = os.environ.get("KV_NEW_PASSWORD")
 
-    async def run(client: "AsyncClient") -> tuple[str | None, list[str]]:
+    async def run(client: AsyncClient) -> tuple[str | None, list[str]]:
         password = None if await has_user(client, user) else preset_password or secrets.token_urlsafe(24)
         return password, await give_roles(client, password)
 

@@ -5,7 +5,7 @@ never replaces it. If the views do not show the cause, it says so.
 """
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvcli import limits
 from kvcli.connection.credentials import Credentials
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from kvstore.client import AsyncClient
     from kvstore.model.results import ClusterView, MemberView
 
-T = TypeVar("T")
 
 # For a running node that was removed or not yet added.
 NO_MEMBER: Final = "not a member of the cluster: stop it and drop it from --endpoints, or add it (kv member add)"
@@ -56,7 +55,7 @@ class Diagnosis(NamedTuple):
 
 
 async def diagnose(
-    error: KvError | LocalError, settings: "Settings", credentials: Credentials, level: str | None = None
+    error: KvError | LocalError, settings: Settings, credentials: Credentials, level: str | None = None
 ) -> None:
     """If failed nodes may have caused `error`, query the endpoints and attach advice.
 
@@ -108,26 +107,26 @@ def _attach(error: BaseException, diagnosis: Diagnosis | None, remedies: list[Ad
             advise(error, f"until then, requests at --level {diagnosis.weaker_level} are still served")
 
 
-def _is_member(view: "ClusterView", reference: "ClusterView") -> bool:
+def _is_member(view: ClusterView, reference: ClusterView) -> bool:
     """Whether the node of `view` is a member. A removed one keeps the outdated list of members."""
     knows_removal = any(alarm["code"] == _REMOVED_ALARM and alarm["node"] == view.node for alarm in view.alarms)
     return not knows_removal and any(member.name == view.node for member in reference.members)
 
 
 async def cluster_views(
-    settings: "Settings", credentials: Credentials, timeout_s: float
-) -> "dict[str, ClusterView | Exception]":
+    settings: Settings, credentials: Credentials, timeout_s: float
+) -> dict[str, ClusterView | Exception]:
     """Each endpoint's view of the cluster, or its error."""
     return await query_all(settings, credentials, timeout_s, lambda client: client.cluster())
 
 
-async def query_all(
-    settings: "Settings", credentials: Credentials, timeout_s: float, query: "Callable[[AsyncClient], Awaitable[T]]"
-) -> "dict[str, T | Exception]":
+async def query_all[T](
+    settings: Settings, credentials: Credentials, timeout_s: float, query: Callable[[AsyncClient], Awaitable[T]]
+) -> dict[str, T | Exception]:
     """Each endpoint's response, or its error."""
     import asyncio
 
-    async def query_one(endpoint: str) -> "T | Exception":
+    async def query_one(endpoint: str) -> T | Exception:
         try:
             async with settings.client((endpoint,), timeout_s=timeout_s, credentials=credentials) as client:
                 return await query(client)
@@ -137,23 +136,23 @@ async def query_all(
     return dict(zip(settings.endpoints, await asyncio.gather(*map(query_one, settings.endpoints)), strict=True))
 
 
-def best(views: "list[ClusterView]") -> "ClusterView":
+def best(views: list[ClusterView]) -> ClusterView:
     """The best-informed view: one with a leader, in the highest term, preferably the leader's own, else the newest."""
 
-    def rank(view: "ClusterView") -> tuple[bool, int, bool, int]:
+    def rank(view: ClusterView) -> tuple[bool, int, bool, int]:
         return view.leader is not None, view.term, view.node == view.leader, view.commit_index
 
     return max(views, key=rank)
 
 
-def down(views: "list[ClusterView]") -> list[str]:
+def down(views: list[ClusterView]) -> list[str]:
     """The members that no responding node can reach."""
     alive = {view.node for view in views}
     alive |= {member.name for view in views for member in view.members if member.reachable}
     return [member.name for member in best(views).members if member.name not in alive]
 
 
-def describe(views: "list[ClusterView]", level: str | None, *, needs_all: bool = False) -> Diagnosis:
+def describe(views: list[ClusterView], level: str | None, *, needs_all: bool = False) -> Diagnosis:
     """Compare the voters that the best-informed node reaches with those that a request at `level` needs."""
     from kvstore.model.membership import majority
 
@@ -190,7 +189,7 @@ def describe(views: "list[ClusterView]", level: str | None, *, needs_all: bool =
     return Diagnosis(state, faults, is_explained, "one" if serves_one and level in ("quorum", "all") else None)
 
 
-def _describe_missing(missing: "list[MemberView]", view: "ClusterView", views: "list[ClusterView]") -> list[str]:
+def _describe_missing(missing: list[MemberView], view: ClusterView, views: list[ClusterView]) -> list[str]:
     """Why the node of `view` does not reach the `missing` voters, as far as the other `views` show it."""
     lines = [
         f"{view.node} has no connection to {member.name}: {member.refusal}. A restart will not help; see kv doctor"

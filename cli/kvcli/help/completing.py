@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 Complete = Callable[[click.Context, click.Parameter, str], "list[CompletionItem]"]
 
 
-def _from_cluster(query: "Callable[[AsyncClient, str], Coroutine[Any, Any, Iterable[str]]]") -> Complete:
+def _from_cluster(query: Callable[[AsyncClient, str], Coroutine[Any, Any, Iterable[str]]]) -> Complete:
     """A completer for click that offers the words that `query` reads from the cluster."""
 
-    def complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> "list[CompletionItem]":
+    def complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
         import asyncio
 
         async def fetch_words() -> Iterable[str]:
@@ -44,7 +44,7 @@ def _from_cluster(query: "Callable[[AsyncClient, str], Coroutine[Any, Any, Itera
     return complete
 
 
-def _items(words: Iterable[str], incomplete: str) -> "list[CompletionItem]":
+def _items(words: Iterable[str], incomplete: str) -> list[CompletionItem]:
     from click.shell_completion import CompletionItem
 
     # An unprintable word cannot be typed, and a line break in it would begin another completion.
@@ -52,28 +52,28 @@ def _items(words: Iterable[str], incomplete: str) -> "list[CompletionItem]":
     return [CompletionItem(word) for word in islice(fitting, limits.COMPLETE_WORDS_MAX)]
 
 
-async def _keys(client: "AsyncClient", incomplete: str) -> list[str]:
+async def _keys(client: AsyncClient, incomplete: str) -> list[str]:
     page = await client.range(prefix=os.fsencode(incomplete), limit=limits.COMPLETE_WORDS_MAX, level="one")
     return [os.fsdecode(key) for key, _ in page.records]
 
 
-async def _members(client: "AsyncClient", _incomplete: str) -> list[str]:
+async def _members(client: AsyncClient, _incomplete: str) -> list[str]:
     return [member.name for member in (await client.cluster()).members]
 
 
-async def _replicated(client: "AsyncClient", _incomplete: str) -> list[str]:
+async def _replicated(client: AsyncClient, _incomplete: str) -> list[str]:
     return list((await client.settings())["settings"])
 
 
-async def _leases(client: "AsyncClient", _incomplete: str) -> list[str]:
+async def _leases(client: AsyncClient, _incomplete: str) -> list[str]:
     return [str(lease_id) for lease_id in await client.leases()]
 
 
-async def _users(client: "AsyncClient", _incomplete: str) -> list[str]:
+async def _users(client: AsyncClient, _incomplete: str) -> list[str]:
     return [str(user["name"]) for user in await client.users()]
 
 
-async def _roles(client: "AsyncClient", _incomplete: str) -> list[str]:
+async def _roles(client: AsyncClient, _incomplete: str) -> list[str]:
     return [str(role["name"]) for role in await client.roles()]
 
 
@@ -85,7 +85,7 @@ users = _from_cluster(_users)
 roles = _from_cluster(_roles)
 
 
-def nodes(ctx: click.Context, param: click.Parameter, incomplete: str) -> "list[CompletionItem]":
+def nodes(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
     """Nodes of the cluster in a directory."""
     from kvcluster.folders import local_folder
     from kvcluster.topology import Topology
@@ -97,14 +97,14 @@ def nodes(ctx: click.Context, param: click.Parameter, incomplete: str) -> "list[
     return _items(["leader", *names], incomplete)
 
 
-def files(ctx: click.Context, param: click.Parameter, incomplete: str) -> "list[CompletionItem]":
+def files(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
     """File names, completed by the shell."""
     from click.shell_completion import CompletionItem
 
     return [CompletionItem(incomplete, type="file")]
 
 
-def directories(ctx: click.Context, param: click.Parameter, incomplete: str) -> "list[CompletionItem]":
+def directories(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
     """Directory names, completed by the shell."""
     from click.shell_completion import CompletionItem
 

@@ -84,7 +84,7 @@ def advice(endpoints: Sequence[str]) -> list[Advice]:
         return _other_endpoints_advice(endpoints)
 
 
-def cluster_in_reach(endpoints: Sequence[str]) -> "Cluster | None":
+def cluster_in_reach(endpoints: Sequence[str]) -> Cluster | None:
     """The local cluster at `endpoints`, or else the one that `kv cluster` means without --dir."""
     return cluster_at(endpoints) or _cluster_in(folders.local_folder())
 
@@ -151,17 +151,17 @@ def _other_endpoints_advice(endpoints: Sequence[str]) -> list[Advice]:
     return [Advice(text)]
 
 
-def _is_stopped(cluster: "Cluster") -> bool:
+def _is_stopped(cluster: Cluster) -> bool:
     return all(cluster.state(name) == "dead" for name in cluster.topology.names)
 
 
-def _addressed(cluster: "Cluster", endpoints: Sequence[str]) -> list[str]:
+def _addressed(cluster: Cluster, endpoints: Sequence[str]) -> list[str]:
     """The nodes of `cluster` at `endpoints`."""
     ports = {urlsplit(endpoint).port for endpoint in endpoints}
     return [node.name for node in cluster.topology.nodes if node.http_port in ports]
 
 
-def cluster_at(endpoints: Sequence[str]) -> "Cluster | None":
+def cluster_at(endpoints: Sequence[str]) -> Cluster | None:
     """The one local cluster that `endpoints` belong to. Some may be those of nodes that it no longer has."""
     if any(urlsplit(endpoint).hostname not in _LOOPBACK for endpoint in endpoints):
         return None
@@ -179,7 +179,7 @@ def _from_environment(endpoints: Sequence[str]) -> bool:
     return bool(text) and set(endpoints) <= set(parse_endpoint_list(text or ""))
 
 
-def _cluster_of(endpoint: str) -> "Cluster | None":
+def _cluster_of(endpoint: str) -> Cluster | None:
     """The local cluster with a node at the port of `endpoint`."""
     port = urlsplit(endpoint).port
     if port is None:
@@ -187,7 +187,7 @@ def _cluster_of(endpoint: str) -> "Cluster | None":
     return next((cluster for cluster in _possible_owners(port) if _addressed(cluster, [endpoint])), None)
 
 
-def _possible_owners(port: int) -> Iterator["Cluster"]:
+def _possible_owners(port: int) -> Iterator[Cluster]:
     """The local cluster that has reserved `port`, and that of KV_CLUSTER_DIR."""
     from kvcluster.reservations import reserving_cluster_file
 
@@ -202,7 +202,7 @@ def _possible_owners(port: int) -> Iterator["Cluster"]:
             yield cluster
 
 
-def _cluster_in(directory: Path) -> "Cluster | None":
+def _cluster_in(directory: Path) -> Cluster | None:
     from kvcluster.supervisor import Cluster
 
     try:

@@ -34,7 +34,7 @@ def advise_quickstart(error: LocalError) -> LocalError:
     return error
 
 
-def open_cluster(directory: Path, env: Mapping[str, str] | None = None) -> "Cluster":
+def open_cluster(directory: Path, env: Mapping[str, str] | None = None) -> Cluster:
     """Open the cluster, whose nodes are to start with the further variables `env`. If there is none, raises
     BadClusterDirectory with advice on how to start one.
     """
@@ -49,12 +49,12 @@ def open_cluster(directory: Path, env: Mapping[str, str] | None = None) -> "Clus
         raise
 
 
-def resolve_nodes(cluster: "Cluster", names: Sequence[str]) -> dict[str, str]:
+def resolve_nodes(cluster: Cluster, names: Sequence[str]) -> dict[str, str]:
     """The node that each of `names` stands for. Raises UnknownNode, or NotReady for 'leader' if there is none."""
     return {name: resolve_node(cluster, name) for name in dict.fromkeys(names)}
 
 
-def resolve_node(cluster: "Cluster", name: str) -> str:
+def resolve_node(cluster: Cluster, name: str) -> str:
     """Like `resolve_nodes`, for one name."""
     from kvcluster.supervisor import NotReady
     from kvcluster.topology import UnknownNode

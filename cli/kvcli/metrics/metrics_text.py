@@ -38,7 +38,7 @@ class Samples:
         values = [value for sample_labels, value in self._values.get(name, {}).items() if wanted <= sample_labels]
         return sum(values) if values else None
 
-    def buckets(self, name: str, **labels: str) -> "Buckets":
+    def buckets(self, name: str, **labels: str) -> Buckets:
         """A histogram, added up over all labels but these."""
         wanted = set(labels.items())
         counts: dict[float, float] = {}
@@ -59,13 +59,13 @@ class Buckets(NamedTuple):
         """The number of observations."""
         return self.counts[-1][1] if self.counts else 0.0
 
-    def since(self, before: "Buckets") -> "Buckets":
+    def since(self, before: Buckets) -> Buckets:
         """The observations since `before`, or all of them if the process has restarted."""
         earlier = dict(before.counts)
         counts = tuple((edge, count - earlier.get(edge, 0.0)) for edge, count in self.counts)
         return Buckets(counts) if all(count >= 0 for _, count in counts) else self
 
-    def plus(self, other: "Buckets") -> "Buckets":
+    def plus(self, other: Buckets) -> Buckets:
         """The sum of both histograms."""
         edges = sorted({edge for edge, _ in (*self.counts, *other.counts)})
         mine = dict(self.counts)

@@ -28,8 +28,8 @@ class Scrape:
 
     endpoint: str
     name: str | None
-    view: "ClusterView | Exception"
-    metrics: "Samples | Exception"
+    view: ClusterView | Exception
+    metrics: Samples | Exception
     at: float = 0.0
     given: bool = True
 
@@ -37,7 +37,7 @@ class Scrape:
 class Scraper:
     """Keeps a client for each node from one round to the next."""
 
-    def __init__(self, chosen: "Settings", credentials: Credentials) -> None:
+    def __init__(self, chosen: Settings, credentials: Credentials) -> None:
         self._settings = chosen
         self._credentials = credentials
         self.timeout_s = min(chosen.timeout_s, _SCRAPE_S_MAX)

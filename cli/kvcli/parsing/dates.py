@@ -59,5 +59,5 @@ def _days_before(moment: datetime, days: int) -> datetime:
 def _parse_iso(text: str) -> datetime | None:
     try:
         return datetime.fromisoformat(text.upper()).astimezone()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 KEY_SETTINGS: Final = ("encryption_key_file", "encryption_key_command")
 
 
-def vault_of(flags: Mapping[str, Any], config_path: str | None) -> "Vault":
+def vault_of(flags: Mapping[str, Any], config_path: str | None) -> Vault:
     """The keys that flags, variables and file name; none, if they name none. Raises BadKeys and ConfigError."""
     from kvstore.encryption.combined import CombinedVault
     from kvstore.encryption.envelope import NO_KEYS

@@ -123,7 +123,7 @@ async def run_with_input(command: Sequence[str], environment: Mapping[str, str],
     return code
 
 
-async def _run(job: "_Job", command: Sequence[str], environment: Mapping[str, str], what: str) -> int:
+async def _run(job: _Job, command: Sequence[str], environment: Mapping[str, str], what: str) -> int:
     """Start `job`, and wait until it exits, is terminated, or loses its lock. `what` names the lock in messages."""
     held = job.held
     handlers = {signal.SIGCHLD: job.on_child_signal, signal.SIGTSTP: job.suspend, signal.SIGCONT: job.on_continue}
@@ -216,7 +216,7 @@ class _Job:
         if not self.terminating.is_set():
             self.forward(signal.SIGTERM)
 
-    async def finish(self, ended: "asyncio.Future[int]", grace_s: float) -> None:
+    async def finish(self, ended: asyncio.Future[int], grace_s: float) -> None:
         """Terminate the group and wait for it, so that nothing keeps running without the lock."""
         if not ended.done():
             self.terminate()

@@ -24,7 +24,7 @@ def interrupt_on_sigterm() -> None:
     sys.unraisablehook = _on_unraisable
 
 
-def _on_unraisable(unraisable: "sys.UnraisableHookArgs") -> None:
+def _on_unraisable(unraisable: "sys.UnraisableHookArgs") -> None:  # noqa: UP037  # only type checkers know it
     """Python ignores an exception in a finalizer or in the callback of a weak reference."""
     if unraisable.exc_type is KeyboardInterrupt:
         _interrupt_soon()

@@ -28,7 +28,7 @@ class Terminal:
         """The controlling terminal, or None in a service or cron job."""
         try:
             return cls(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
-        except (OSError, termios.error):
+        except OSError, termios.error:
             return None
 
     def close(self) -> None:

@@ -52,7 +52,7 @@ class Session:
     dots: dict[str, tuple[str, str]] = field(default_factory=lambda: dict(DOTS))
 
     @classmethod
-    def of(cls, ctx: click.Context, chosen: Settings, *, level: str | None, timing: bool) -> "Session":
+    def of(cls, ctx: click.Context, chosen: Settings, *, level: str | None, timing: bool) -> Session:
         """A session with these options."""
         return cls(common_flags(ctx), chosen.endpoints, level, chosen.chosen_output, timing)
 
@@ -268,7 +268,7 @@ _VALUES = {
 }
 
 
-def complete(session: Session, line: str) -> "tuple[str, list[CompletionItem]]":
+def complete(session: Session, line: str) -> tuple[str, list[CompletionItem]]:
     """The last word of `line`, unquoted, and its completions."""
     from click.shell_completion import CompletionItem, ShellComplete
 

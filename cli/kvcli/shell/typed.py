@@ -68,7 +68,7 @@ def run_typed(session: Session) -> int:
                 return Exit.OK
 
 
-async def _prompt(prompts: "PromptSession[str]", session: Session) -> str | None:
+async def _prompt(prompts: PromptSession[str], session: Session) -> str | None:
     try:
         return await prompts.prompt_async("kv> " if session.level is None else f"kv {session.level}> ")
     except EOFError:

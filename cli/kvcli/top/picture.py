@@ -19,7 +19,7 @@ _GAP: Final = 2
 _STYLES: Final = {"leader": "bold green", "candidate": "yellow", "learner": "cyan"}
 
 
-def picture(shown: Frame, width: int = 80) -> "Group":
+def picture(shown: Frame, width: int = 80) -> Group:
     """Draw a frame. Columns that do not fit into `width` are left out, so that no number is cut."""
     from rich.console import Group
     from rich.text import Text
@@ -46,7 +46,7 @@ def picture(shown: Frame, width: int = 80) -> "Group":
     return Group(*parts)
 
 
-def _nodes(frame: Frame, width: int) -> "Table":
+def _nodes(frame: Frame, width: int) -> Table:
     rows = [
         (
             node.name,
@@ -75,7 +75,7 @@ def _role(node: Node) -> str:
     return "not ready" if node.ready is False else node.role
 
 
-def _loads(frame: Frame, width: int) -> "Table":
+def _loads(frame: Frame, width: int) -> Table:
     rows = [
         (
             load.protocol,
@@ -91,7 +91,7 @@ def _loads(frame: Frame, width: int) -> "Table":
     return _table(_LOADS, rows, [""] * len(rows), width)
 
 
-def _table(columns: Sequence[str], rows: Sequence[Sequence[str]], styles: Sequence[str], width: int) -> "Table":
+def _table(columns: Sequence[str], rows: Sequence[Sequence[str]], styles: Sequence[str], width: int) -> Table:
     from rich.table import Table
 
     widths = {name: max(len(row[index]) for row in (columns, *rows)) + _GAP for index, name in enumerate(columns)}

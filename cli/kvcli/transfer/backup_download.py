@@ -36,7 +36,7 @@ class BackupDownload:
         self._unsynced_bytes = 0
         self._has_reported = False
 
-    async def run(self, client: "AsyncClient", level: "LevelName") -> None:
+    async def run(self, client: AsyncClient, level: LevelName) -> None:
         """Download the backup. A quick one prints nothing."""
         async with Tasks("backup progress") as tasks:
             if output.shows_progress():

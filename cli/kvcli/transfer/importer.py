@@ -310,7 +310,7 @@ class Importer:
         request = self._requests.start(write, awaited=True)
         request.add_done_callback(self._on_request_done)
 
-    def _on_request_done(self, request: "asyncio.Task[None]") -> None:
+    def _on_request_done(self, request: asyncio.Task[None]) -> None:
         if not request.cancelled():
             self._fault = self._fault or request.exception()
         self._request_done.set()

@@ -125,7 +125,7 @@ def _seconds(name: str, value: Any) -> float:
     # What is not a number becomes NaN, which fails the check below.
     try:
         seconds = math.nan if isinstance(value, bool) else float(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         seconds = math.nan
     if not (0 <= seconds <= store_limits.REVISION_MAX or seconds in (_PERSISTENT, _ABSENT)):
         raise ValueError(f'"{name}" must be a number of seconds, or -1 for no time to live')
@@ -278,7 +278,7 @@ def _is_encoded_text(text: Any) -> bool:
 def _decode(text: Any) -> bytes | None:
     try:
         return base64.b64decode(text, validate=True)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
 
 

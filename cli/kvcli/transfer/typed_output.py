@@ -29,8 +29,8 @@ class TypedOutput:
 
     def __init__(
         self,
-        source: "AsyncClient | BackupReader",
-        level: "LevelName",
+        source: AsyncClient | BackupReader,
+        level: LevelName,
         mode: Mode,
         clock_ms: Callable[[], int] = now_ms,
         revision: int | None = None,
@@ -52,7 +52,7 @@ class TypedOutput:
         if others := other_types(await self._source.count_keys(prefix, level=self._level)):
             output.message(f"not included: {others} with this prefix. --all-types includes them.")
 
-    async def deadlines(self, records: Sequence[tuple[bytes, "Record"]]) -> dict[bytes, int]:
+    async def deadlines(self, records: Sequence[tuple[bytes, Record]]) -> dict[bytes, int]:
         """The `expires_at_ms` of those of these sorted strings that expire, for their JSON, which `kv import` reads.
 
         A lock gets none, so that an import refuses it for its lease.

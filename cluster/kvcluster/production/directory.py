@@ -27,7 +27,7 @@ from contextlib import contextmanager
 from copy import deepcopy
 from functools import cached_property
 from pathlib import Path
-from typing import IO, Any, Final, TypeVar
+from typing import IO, Any, Final
 
 import msgspec
 
@@ -48,8 +48,6 @@ from kvstore.util import secret_files
 from kvstore.util.atomic_file import replacing, write_atomically
 from kvstore.util.shell import shell_line
 from kvstore.util.tasks import Tasks
-
-T = TypeVar("T")
 
 PLAN_FILE: Final = folders.FILE_NAME
 OWN_USERS: Final = (ROOT, METRICS_USER)
@@ -108,7 +106,7 @@ class Directory:
         self.history = History()  # `open` and `open_for_update` load it
 
     @classmethod
-    def create(cls, path: Path, plan: Plan) -> "Directory":
+    def create(cls, path: Path, plan: Plan) -> Directory:
         """Create a directory with a new CA. Raises PlanError, CertError, OSError."""
         if (path / PLAN_FILE).exists():
             raise PlanError(f"{path} already belongs to a cluster; give another --dir")
@@ -123,7 +121,7 @@ class Directory:
         return directory
 
     @classmethod
-    def open(cls, path: Path) -> "Directory":
+    def open(cls, path: Path) -> Directory:
         """Load an existing directory. Raises PlanError."""
         plan = _read_plan(path)
         if plan is None:
@@ -137,7 +135,7 @@ class Directory:
         return directory
 
     @classmethod
-    def open_for_update(cls, path: Path, recorded: History, token: str) -> "Directory":
+    def open_for_update(cls, path: Path, recorded: History, token: str) -> Directory:
         """Load a directory that may lack files, for the cluster with this history and token. Raises PlanError."""
         plan = _read_plan(path)
         directory = cls(path, plan or Plan(ports={}))  # a missing plan is rebuilt below
@@ -256,7 +254,7 @@ class Directory:
         try:
             with zipfile.ZipFile(self.bundle(name)) as archive:
                 return msgspec.json.decode(archive.read(manifest.MANIFEST_FILE), type=_Bundled)
-        except (FileNotFoundError, zipfile.BadZipFile):
+        except FileNotFoundError, zipfile.BadZipFile:
             return None
 
     # -- certificates
@@ -379,14 +377,14 @@ class Directory:
         answers = self._query(list(self.plan.members), lambda client: client.settings())
         return max((int(answer["feature_level"]) for answer in answers), default=None)
 
-    def _query(self, names: Sequence[str], query: Callable[[AsyncClient], Awaitable[T]]) -> list[T]:
+    def _query[T](self, names: Sequence[str], query: Callable[[AsyncClient], Awaitable[T]]) -> list[T]:
         """Query these members (all, if `names` is empty) concurrently. Returns the answers of those that succeed."""
 
         async def query_one(name: str) -> T | None:
             try:
                 async with self.client(limits.PROBE_S_MAX, [self.plan.endpoint(name)]) as client:
                     return await query(client)
-            except (KvError, LocalError):
+            except KvError, LocalError:
                 return None
 
         async def query_all() -> list[T]:
@@ -578,7 +576,7 @@ def _read_plan(directory: Path) -> Plan | None:
     return _read_file(directory / PLAN_FILE, Plan, FORMAT)
 
 
-def _read_file(path: Path, kind: type[T], known_format: int | None) -> T | None:
+def _read_file[T](path: Path, kind: type[T], known_format: int | None) -> T | None:
     """Read a JSON file of the directory; None if it does not exist. Raises PlanError.
 
     `known_format` is the expected value of its field `format`, or None for a file that has no such field.

@@ -46,12 +46,12 @@ class Software(msgspec.Struct, frozen=True):
     settings: list[str]
 
     @classmethod
-    def installed(cls) -> "Software":
+    def installed(cls) -> Software:
         """The version that runs this process. Raises PlanError."""
         return cls(pack(), LEVEL, [setting.name for setting in SETTINGS])
 
     @classmethod
-    def from_files(cls, files: Mapping[str, bytes]) -> "Software":
+    def from_files(cls, files: Mapping[str, bytes]) -> Software:
         """The version whose installed files these are. They are read, not run, so this depends on how the sources of
         every version since 0.11 declare the feature level and the settings. Raises ValueError.
         """

@@ -27,7 +27,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from fnmatch import fnmatchcase
 from types import MethodType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 import structlog
@@ -61,8 +61,6 @@ _POLL_S: Final = 0.02
 _DEFAULT_WAIT_S: Final = 60
 _NUMBER_DIGITS_MAX: Final = 19
 _ALL_SERVICES: Final = ""  # in place of a service's name, when waiting for a change
-
-T = TypeVar("T")
 
 
 class Registration(msgspec.Struct, forbid_unknown_fields=True):
@@ -116,7 +114,7 @@ def guard_middleware(agent: Agent, allowed_hosts: Iterable[str]) -> Middleware:
             return _problem_response(MethodNotAllowed(f"{request.path} allows only {allowed}"), request)
         except web.HTTPNotFound:
             return _problem_response(RouteNotFound(f"there is no {request.path}"), request)
-        except (ConnectionError, web.HTTPException):
+        except ConnectionError, web.HTTPException:
             raise
         except Exception as error:
             log.exception("internal error", path=request.path)
@@ -404,7 +402,7 @@ def _problem_response(error: KvError, request: web.Request) -> web.Response:
     return web.Response(status=error.status, body=msgspec.json.encode(body), content_type="application/problem+json")
 
 
-async def parse_body(request: web.Request, kind: type[T]) -> T:
+async def parse_body[T](request: web.Request, kind: type[T]) -> T:
     """Decode the JSON body of a request as the type `kind`. Raises BadRequest."""
     try:
         return msgspec.json.decode(await request.read(), type=kind)

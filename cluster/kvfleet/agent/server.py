@@ -312,7 +312,7 @@ def _lock_data_dir(directory: Path) -> Iterator[None]:
 def _read_pid_file(directory: Path) -> processes.Process | None:
     try:
         return msgspec.json.decode((directory / _PID_FILE).read_bytes(), type=processes.Process)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

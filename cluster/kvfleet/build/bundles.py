@@ -46,7 +46,7 @@ class Bundle(msgspec.Struct, frozen=True, omit_defaults=True):
     @classmethod
     def from_archive(
         cls, archive: bytes, label: str, groups: Sequence[str] = (), include: Sequence[str] = ()
-    ) -> "Bundle":
+    ) -> Bundle:
         """Create the Bundle that describes `archive`, by computing its digest and size."""
         return cls(hashlib.sha256(archive).hexdigest(), len(archive), label, tuple(groups), tuple(include))
 

@@ -63,7 +63,7 @@ class Repository(NamedTuple):
     subdirectory: str
 
     @classmethod
-    def parse(cls, source: str) -> "Repository":
+    def parse(cls, source: str) -> Repository:
         parts = urlsplit(source.partition("git+")[2].strip())
         path, _, reference = parts.path.partition("@")
         subdirectory = parse_qs(parts.fragment).get("subdirectory", [""])[0]

@@ -18,7 +18,7 @@ class Project(NamedTuple):
     pyproject: dict[str, Any]
 
     @classmethod
-    def load(cls, folder: Path) -> "Project":
+    def load(cls, folder: Path) -> Project:
         """Load the project in `folder`, which must be an absolute path without symbolic links. Raises CannotInstall,
         OSError.
         """

@@ -131,5 +131,5 @@ def required_python(wheel: Path) -> str:
         with zipfile.ZipFile(wheel) as archive:
             (name,) = (member for member in archive.namelist() if re.fullmatch(r"[^/]+\.dist-info/METADATA", member))
             return BytesHeaderParser().parsebytes(archive.read(name)).get("Requires-Python", "")
-    except (zipfile.BadZipFile, ValueError):
+    except zipfile.BadZipFile, ValueError:
         raise CannotInstall(f"{wheel} is not a wheel") from None

@@ -122,7 +122,7 @@ class DeployedServices:
                 self.problem = str(error)
                 log.warning("cannot read deployed services", problem=self.problem)
                 await asyncio.sleep(_RETRY_AFTER_FORBIDDEN_S)
-            except (KvError, LocalError):  # the agent reports that the store cannot be reached
+            except KvError, LocalError:  # the agent reports that the store cannot be reached
                 await asyncio.sleep(_RETRY_S)
 
     async def _refresh(self) -> None:

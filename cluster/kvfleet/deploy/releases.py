@@ -242,7 +242,7 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
         """
         return self.app or name
 
-    def is_same(self, other: "Release") -> bool:
+    def is_same(self, other: Release) -> bool:
         """Whether `other` is the same release. Some fields are not compared, because a copy that an older agent has
         saved lacks them.
         """
@@ -290,7 +290,7 @@ class Service(msgspec.Struct, frozen=True, omit_defaults=True):
     stopped: bool = False
     held_range: tuple[int, int] = (0, 0)
 
-    def started(self) -> "Service":
+    def started(self) -> Service:
         """Return a copy of this row with `stopped` set to False. This does not start anything."""
         return msgspec.structs.replace(self, stopped=False)
 
@@ -478,7 +478,7 @@ class Deployment(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.status is DeploymentStatus.FAILED and _SUPERSEDED_REASON.match(self.reason) is not None
 
     @classmethod
-    def of(cls, number: int, release: Release, status: DeploymentStatus, at_ms: int, reason: str = "") -> "Deployment":
+    def of(cls, number: int, release: Release, status: DeploymentStatus, at_ms: int, reason: str = "") -> Deployment:
         """Create the deployment record of a release, with `at_ms` as its creation time."""
         return cls(
             number,

@@ -35,7 +35,7 @@ class Route(NamedTuple):
         """The route's first pattern, in the form used as a label in metrics."""
         return "".join(self.patterns[0]) or "/"
 
-    def takes_requests_of(self, other: "Route") -> bool:
+    def takes_requests_of(self, other: Route) -> bool:
         """Whether some request matches both routes, and HAProxy may prefer this one."""
         return any(
             precedence(host, path) <= precedence(other_host, other_path)

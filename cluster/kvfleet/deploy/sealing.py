@@ -47,7 +47,7 @@ class PrivateKey:
             shared = self._key.exchange(_load_public_key(ephemeral_public))
             cipher = _derive_cipher(shared, ephemeral_public, base64.b64decode(self.public))
             return cipher.open(bytes(NONCE_BYTES), sealed, context.encode())
-        except (BrokenSeal, ValueError):
+        except BrokenSeal, ValueError:
             raise CannotDecrypt(f"{context} was not sealed for this key, or has changed") from None
 
 

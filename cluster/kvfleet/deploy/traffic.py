@@ -129,7 +129,7 @@ class RequestTally(NamedTuple):
     requests: int = 0
     failures: int = 0
 
-    def plus(self, other: "RequestTally") -> "RequestTally":
+    def plus(self, other: RequestTally) -> RequestTally:
         """The sum of this tally and `other`."""
         return RequestTally(self.requests + other.requests, self.failures + other.failures)
 

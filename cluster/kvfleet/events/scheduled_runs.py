@@ -254,7 +254,7 @@ class ScheduledRuns:
                     [table.unchanged(entry)], [table.step(name, run)], [outcome_event(name, run)]
                 )
                 break
-            except (KvError, LocalError):
+            except KvError, LocalError:
                 await asyncio.sleep(_RETRY_S)
 
         # Wait for the cache, or `_claim_or_resume_run` would still see the run as running, and resume it.

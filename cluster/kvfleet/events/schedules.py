@@ -164,7 +164,7 @@ def no_runner_reason(name: str, schedule: Schedule, hosts: Iterable[Host]) -> st
 def _time_zone(name: str) -> tzinfo:
     try:
         return UTC if name == "UTC" else ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         raise BadRequest(f"{name[:64]!r} is not a time zone, such as Europe/Berlin") from None
 
 
@@ -172,7 +172,7 @@ def next_due_ms(schedule: Schedule, ms: int) -> int:
     """The first due time after `ms`, in milliseconds since 1970. Raises BadRequest if there is none."""
     try:
         start = datetime.fromtimestamp(ms / 1_000, _time_zone(schedule.timezone))
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise BadRequest(f"{ms} ms since 1970 is not a valid time") from None
 
     try:

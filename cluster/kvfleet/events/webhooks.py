@@ -522,5 +522,5 @@ def retry_after_s(header: str, now_s: float) -> float:
     try:
         date = parsedate_to_datetime(header)
         return max(0.0, date.replace(tzinfo=date.tzinfo or UTC).timestamp() - now_s)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0.0

@@ -49,7 +49,7 @@ class HostKeys:
 
         try:
             boxes = msgspec.json.decode((self._directory / _SERVICE_KEYS_FILE).read_bytes(), type=dict[str, str])
-        except (FileNotFoundError, msgspec.DecodeError):
+        except FileNotFoundError, msgspec.DecodeError:
             boxes = {}  # they are in the store as well
         for service, box in boxes.items():
             self._import_key(service, box)
@@ -153,7 +153,7 @@ class HostKeys:
             return False
         try:
             key = PrivateKey(self._host_key.open(box, service))
-        except (CannotDecrypt, ValueError):
+        except CannotDecrypt, ValueError:
             return False  # sealed for an earlier host with this name
         if public not in (None, key.public):
             return False

@@ -434,7 +434,7 @@ def signal_process(pid: int, number: int) -> bool:
     """Send a signal to one process; False if that is not possible."""
     try:
         os.kill(pid, number)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return False
     return True
 
@@ -517,7 +517,7 @@ def lease_left_s(directory: str) -> float:
     """The seconds left on the task's lease."""
     try:
         return float(read_record(os.path.join(directory, _LEASE_FILE))) - time.clock_gettime(time.CLOCK_BOOTTIME)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0.0
 
 
@@ -526,7 +526,7 @@ def kill_leftovers(directory: str, wait: Callable[[float], None]) -> None:
     try:
         with open(os.path.join(directory, _STATUS_FILE)) as file:
             process = json.load(file)["process"]
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return
 
     if process is None:

@@ -198,5 +198,5 @@ class Supervisor:
     def _read_status_file(self, task_id: str) -> _StatusFile | None:
         try:
             return msgspec.json.decode(shim.read_record(str(self.task_dir(task_id) / _STATUS_FILE)), type=_StatusFile)
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             return None  # not written yet, or damaged by a power loss

@@ -73,7 +73,7 @@ class Certificates:
                 write_atomically(unverified, text, mode=0o600)
                 _verify_pem_file(unverified, key=key)
                 unverified.replace(copy)
-        except (ssl.SSLError, UnicodeError):
+        except ssl.SSLError, UnicodeError:
             expected = "a PEM certificate with a matching key that has no passphrase" if key else "a PEM certificate"
             problems.append(f"{str(source)!r} is not {expected}")
         except OSError as error:

@@ -176,7 +176,7 @@ class RuntimeApi:
         with socket_path(self._directory, "haproxy.sock") as path:
             try:
                 reader, writer = await asyncio.open_unix_connection(path)
-            except (FileNotFoundError, ConnectionRefusedError):
+            except FileNotFoundError, ConnectionRefusedError:
                 raise ProxyUnavailable("HAProxy does not run; its log says why ('kv logs haproxy')") from None
 
         try:

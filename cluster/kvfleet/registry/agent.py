@@ -43,7 +43,7 @@ from kvfleet.registry.rows import (
 )
 from kvstore import __version__
 from kvstore.client import AsyncClient, txn
-from kvstore.client.tables import Cache, Entry, Row
+from kvstore.client.tables import Cache, Entry
 from kvstore.errors import BadRequest, KvError, LocalError, NotFound, Overloaded
 from kvstore.util.atomic_file import write_atomically
 from kvstore.util.tasks import Tasks
@@ -65,7 +65,7 @@ class LastWrite(msgspec.Struct, frozen=True):
     instances: dict[str, tuple[int, str]] = {}
 
     @classmethod
-    def from_row(cls, revision: int, row: HostInstances) -> "LastWrite":
+    def from_row(cls, revision: int, row: HostInstances) -> LastWrite:
         """Summarize a host's list of instances that was written to the store at `revision`."""
         return cls(
             revision, {instance.id: (instance.created_at_ms, instance.maintenance) for instance in row.instances}
@@ -456,7 +456,7 @@ class Agent:
         try:
             events = change_events(self.name, None if entry is None else entry.row, row)
             result = await self.event_writer.write([holds_lease, unchanged], [table.step(self.name, row)], events)
-        except (KvError, LocalError):
+        except KvError, LocalError:
             self._changed.set()  # so that the next call tries again
             raise
 
@@ -623,7 +623,7 @@ def _is_same_registration(before: ServiceInstance, new: ServiceInstance) -> bool
     )
 
 
-def _read_json_file(path: Path, kind: type[Row]) -> Row | None:
+def _read_json_file[Row: msgspec.Struct](path: Path, kind: type[Row]) -> Row | None:
     """Decode a JSON file; None if it does not exist. Raises LocalError if it cannot be decoded."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)

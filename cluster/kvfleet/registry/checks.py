@@ -187,7 +187,7 @@ async def _explain_refusal(instance: ServiceInstance) -> str:
     try:
         async with asyncio.timeout(_LOOPBACK_CONNECT_TIMEOUT_S):
             await _connect(msgspec.structs.replace(instance, host=_LOOPBACK))
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return f"nothing listens at {where}"
     return f"listens at {_LOOPBACK}:{instance.port} alone, which other hosts do not reach, and not at {where}"
 
@@ -231,7 +231,7 @@ def is_own_address(host: str) -> bool:
         family, kind, protocol, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
         with socket.socket(family, kind, protocol) as probe:
             probe.bind(address)  # this fails for the address of another machine
-    except (OSError, ValueError):  # ValueError: an invalid host name
+    except OSError, ValueError:  # ValueError: an invalid host name
         return False
     return True
 

@@ -37,7 +37,6 @@ _TCP_IDLE_TIMEOUT_S: Final = 10.0
 _QUERY_ID_BYTES: Final = 2
 _BIND_ATTEMPTS: Final = 5
 _EDNS_BAD_VERSION: Final = 1  # the upper bits of response code 16
-_IP_PKTINFO: Final = 8  # Linux; the module socket has it from Python 3.12 on
 _PKTINFO_BYTES_MAX: Final = 64
 
 
@@ -91,7 +90,7 @@ class DnsResponder:
             if is_response or len(query.questions) != 1:
                 return None
             response = self._respond(query, udp=udp)
-        except (DNSError, ValueError, struct.error):
+        except DNSError, ValueError, struct.error:
             return None
         cached.append(response[_QUERY_ID_BYTES:])
         return response
@@ -256,7 +255,7 @@ class DnsServer:
         self._udp = socket.socket(listener.family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         # Have the kernel report the address that each query was sent to; see `_on_datagram`.
         if listener.family == socket.AF_INET:
-            self._udp.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+            self._udp.setsockopt(socket.IPPROTO_IP, socket.IP_PKTINFO, 1)
         else:
             self._udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
         self._udp.bind(listener.getsockname())
@@ -295,7 +294,7 @@ class DnsServer:
                         return
                     writer.write(struct.pack("!H", len(response)) + response)
                     await writer.drain()
-        except (asyncio.IncompleteReadError, TimeoutError, ConnectionError):
+        except asyncio.IncompleteReadError, TimeoutError, ConnectionError:
             return
         finally:
             self._connections -= 1

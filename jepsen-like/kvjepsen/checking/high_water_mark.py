@@ -6,14 +6,11 @@ operation that is invoked later may show a lower one. Operations that overlap pr
 
 import heapq
 from itertools import count
-from typing import Generic, TypeVar
 
 from kvjepsen.records import Operation
 
-V = TypeVar("V", int, tuple[int, ...])
 
-
-class HighWaterMark(Generic[V]):
+class HighWaterMark[V: (int, tuple[int, ...])]:
     """The highest value that completed operations have proved, during a sweep over a history in invocation order.
 
     `witness` is the operation that proved `value` first. It is None until one has exceeded the initial value.

@@ -24,7 +24,7 @@ the required and the optional calls that are linearized. `frontier` lists the re
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from kvjepsen import limits
 from kvjepsen.checking.models import (
@@ -58,10 +58,7 @@ class Interval(Protocol):
     def is_read_only(self) -> bool: ...
 
 
-C = TypeVar("C", bound=Interval)
-
-
-class SearchResult(NamedTuple, Generic[C]):
+class SearchResult[C: Interval](NamedTuple):
     """The result of a search for a linearization.
 
     If the verdict is VALID, `linearization` is a legal order of the calls. If it is INVALID, `reached` is the history
@@ -93,8 +90,8 @@ def search(
     return linearize(_RegisterSpace(calls, step), first, seconds_max=seconds_max, states_max=states_max, clock=clock)
 
 
-def linearize(
-    space: "SearchSpace[C]",
+def linearize[C: Interval](
+    space: SearchSpace[C],
     first: State,
     *,
     states_max: int,
@@ -134,7 +131,7 @@ def linearize(
     return SearchResult(Verdict.INVALID, reached, states)
 
 
-class SearchSpace(Generic[C]):
+class SearchSpace[C: Interval]:
     """The calls to linearize, with precomputed ordering constraints.
 
     `required` and `optional` are sorted by invocation. `before` has, for each required call, a bitmask of the required

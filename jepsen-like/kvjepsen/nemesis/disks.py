@@ -64,7 +64,7 @@ async def write_until_full(client: AsyncClient, key: bytes, values: Iterable[byt
             await client.put(key, value)
         except StorageFull:
             return True
-        except (KvError, LocalError):
+        except KvError, LocalError:
             continue  # no other error shows that a disk is full
     return False
 

@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, context
 from dataclasses import dataclass, field
 from enum import Enum
 from http import HTTPStatus
-from typing import Any, ClassVar, Final, Literal, TypeVar
+from typing import Any, ClassVar, Final, Literal
 
 from kvcluster import faults, privileged, probe
 from kvcluster.faults import Pair
@@ -26,7 +26,6 @@ from kvstore.client import AsyncClient
 from kvstore.encryption.envelope import NO_KEYS
 from kvstore.errors import KvError, LocalError
 
-T = TypeVar("T")
 ClockError = Literal["ahead", "behind"]
 
 # Followers wait for 300 to 500 ms of silence before an election. Most faults need not outlast one.
@@ -123,7 +122,7 @@ class FaultContext:
         """Record the outcome of a request to `node`, for kvjepsen.checking.probes."""
         self.observe(node, {"probe": check, "what": what, "outcome": outcome})
 
-    async def insist(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def insist[T](self, request: Callable[[], Awaitable[T]]) -> T:
         """Repeat `request` until it succeeds. Raises NotReady if that takes too long, or a node has exited."""
         deadline = time.monotonic() + _WAIT_S_MAX
         while True:

@@ -187,7 +187,7 @@ async def _count_unserved_connections(port: int) -> int:
                 opened.append(connection)
                 response = await asyncio.wait_for(connection.request("GET", "/livez"), _RESPONSE_S_MAX)
                 unserved += response.status != HTTPStatus.OK
-            except (OSError, EOFError, TimeoutError):
+            except OSError, EOFError, TimeoutError:
                 unserved += 1
     finally:
         for connection in opened:

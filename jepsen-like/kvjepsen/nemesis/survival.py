@@ -64,7 +64,7 @@ class LastWrites:
                 value = (b"%d" % number).ljust(_VALUE_BYTES[number % len(_VALUE_BYTES)])
                 try:
                     await client.put(key, value, level=level)
-                except (KvError, LocalError):
+                except KvError, LocalError:
                     errors += 1
                 else:
                     self._acknowledged[node, level][key] = number

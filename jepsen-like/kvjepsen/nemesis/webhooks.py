@@ -40,8 +40,8 @@ class WebhookFault(Fault):
     _home: Path
     _port: int
     _link: Link
-    _receiver: "subprocess.Popen[bytes]"
-    _agent: "subprocess.Popen[bytes]"
+    _receiver: subprocess.Popen[bytes]
+    _agent: subprocess.Popen[bytes]
 
     @asynccontextmanager
     async def prepare(self, context: FaultContext) -> AsyncIterator[None]:
@@ -64,12 +64,12 @@ class WebhookFault(Fault):
                 await _kill(process)
             await self._link.close()
 
-    def _start_receiver(self) -> "subprocess.Popen[bytes]":
+    def _start_receiver(self) -> subprocess.Popen[bytes]:
         command = [sys.executable, "-m", receiver.PROGRAM, str(self._port), str(self._home / _DELIVERIES_FILE)]
         with (self._home / "receiver.log").open("ab") as log:
             return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
 
-    def _start_agent(self, context: FaultContext) -> "subprocess.Popen[bytes]":
+    def _start_agent(self, context: FaultContext) -> subprocess.Popen[bytes]:
         return context.cluster.spawn(["agent", "--config", _CONFIG_FILE], self._home)
 
     @asynccontextmanager
@@ -111,10 +111,10 @@ class WebhookFault(Fault):
                     return bool(await reader.read(1))
                 finally:
                     writer.close()
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             return False
 
 
-async def _kill(process: "subprocess.Popen[bytes]") -> None:
+async def _kill(process: subprocess.Popen[bytes]) -> None:
     process.kill()
     await asyncio.to_thread(process.wait)

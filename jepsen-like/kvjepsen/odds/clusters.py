@@ -149,7 +149,7 @@ class RealCluster:
             async with asyncio.timeout(left_s):
                 connection = await Connection.open(self.cluster.topology.node(name).http_port)
                 return _to_attempt(await connection.request("PUT", target, value, headers))
-        except (OSError, EOFError, TimeoutError):
+        except OSError, EOFError, TimeoutError:
             # Without a connection nothing was sent; with one, the outcome is unknown.
             return Attempt("refused", CONNECTION_REFUSED) if connection is None else Attempt("unknown", NO_RESPONSE)
         finally:
@@ -193,7 +193,7 @@ def _to_attempt(response: HttpResponse) -> Attempt:
         problem = response.json()
         refused = problem["outcome"] == "not_applied"
         return Attempt("refused" if refused else "unknown", str(problem["code"]))
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return Attempt("unknown", f"status {response.status}")
 
 

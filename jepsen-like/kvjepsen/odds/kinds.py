@@ -31,7 +31,7 @@ class Content(Enum):
     PRESENT = "a value"
 
     @classmethod
-    def of_value(cls, text: str) -> "Content":
+    def of_value(cls, text: str) -> Content:
         """What a response shows, if it would include the key's value."""
         for value, content in ((NEW, cls.NEW), (OLD, cls.OLD)):
             if value in text or to_base64(value) in text:
@@ -39,14 +39,14 @@ class Content(Enum):
         return cls.ABSENT
 
     @classmethod
-    def of_stored(cls, key_type: str, elements: list[object]) -> "Content":
+    def of_stored(cls, key_type: str, elements: list[object]) -> Content:
         """What a key holds, given its part of a dump. A string must be exactly what was written."""
         if key_type == "string":
             return {NEW: cls.NEW, OLD: cls.OLD}.get(str(elements[0]), cls.OTHER)
         content = cls.of_value(json.dumps(elements))
         return cls.PRESENT if content is cls.ABSENT else content
 
-    def agrees_with(self, other: "Content") -> bool:
+    def agrees_with(self, other: Content) -> bool:
         """Whether both can describe the same key."""
         return self is other or (Content.PRESENT in (self, other) and Content.ABSENT not in (self, other))
 

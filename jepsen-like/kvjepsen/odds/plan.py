@@ -26,7 +26,7 @@ class Layout(NamedTuple):
     zone_p: float = 0.0
 
     @classmethod
-    def from_json(cls, fields: dict[str, Any]) -> "Layout":
+    def from_json(cls, fields: dict[str, Any]) -> Layout:
         """The layout of a stored trial or of a cell. Those of version 0.13 and earlier have no zones."""
         layout = cls(int(fields["n"]), tuple(map(int, fields.get("zones", ()))), float(fields.get("zone_p", 0)))
         if sum(layout.sizes) != layout.n or min(layout.sizes) < 1 or not 0 <= layout.zone_p <= 1:

@@ -91,7 +91,7 @@ class Probe:
     attempt: Attempt | None = None
     reply: Reply | None = None
     is_committed: bool = False  # its error says that it took effect
-    superseded_by: "Probe | None" = None
+    superseded_by: Probe | None = None
 
     def __str__(self) -> str:
         return f"{self.kind.name} at {self.level.upper()}"
@@ -286,7 +286,7 @@ class Probes:
             if probe.reply is not None:
                 acknowledged.set()
 
-        writing = asyncio.gather(*map(write, range(len(probes)), probes))
+        writing = asyncio.gather(*map(write, range(len(probes)), probes, strict=True))
         writing.add_done_callback(lambda _: acknowledged.set())
         try:
             await acknowledged.wait()

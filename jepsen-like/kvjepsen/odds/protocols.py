@@ -115,7 +115,7 @@ class Http:
     body: str = ""
     header: str = ""
     adds_level: bool = True
-    needs: "Http | None" = None
+    needs: Http | None = None
 
     async def send(self, call: Call) -> Reply:
         """Raises KvError, CannotConnect or ConnectionLost."""
@@ -205,7 +205,7 @@ class Etcd:
 
     path: str
     body: str
-    needs: "Etcd | None" = None
+    needs: Etcd | None = None
 
     async def send(self, call: Call) -> Reply:
         """Raises KvError, CannotConnect or ConnectionLost."""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from functools import partial
 from itertools import cycle
-from typing import Final, TypeVar
+from typing import Final
 
 from kvjepsen.mutants import Patch
 from kvjepsen.mutants.odds import MUTANTS
@@ -51,9 +51,6 @@ _SYNCS_S: Final = (0.006, 0.012, 0.024)
 _SLOW_APPLY_S: Final = 0.02
 _NO_RESPONSE_ERRORS: Final = (KvError, CannotConnect, ConnectionLost, TimeoutError, Expired)
 SIMULATION_ERRORS: Final = (InvariantBroken, NodeFailed, NothingLeft, OutOfTime)
-
-_T = TypeVar("_T")
-_R = TypeVar("_R")
 
 
 class SimulatedCluster:
@@ -152,7 +149,7 @@ class SimulatedCluster:
         page = await self._view(name, queries.key_range(start, start + b"\xff", limit=WRITES_MAX))
         return {key.decode(): record.version for key, record in page.records}
 
-    async def _view(self, name: str, query: queries.Query[_T]) -> _T:
+    async def _view[T](self, name: str, query: queries.Query[T]) -> T:
         try:
             response = self._cluster.call(name, lambda node: node.view(query, timeout_s=_READ_TIMEOUT_S))
             return await asyncio.wait_for(response, _READ_TIMEOUT_S)
@@ -290,16 +287,16 @@ def simulate_all(
     )
 
 
-def map_simulations(
-    run: Callable[[_T], _R], trials: Sequence[_T], *, jobs: int, batch_size: int, mutant: str | None = None
-) -> Iterator[_R]:
+def map_simulations[T, R](
+    run: Callable[[T], R], trials: Sequence[T], *, jobs: int, batch_size: int, mutant: str | None = None
+) -> Iterator[R]:
     """Yield `run(trial)` for each trial, from `jobs` processes that take `batch_size` trials at a time."""
     batches = (list(trials[first : first + batch_size]) for first in range(0, len(trials), batch_size))
-    run_batch: Callable[[list[_T]], list[_R]] = partial(_run_batch, run, mutant)
+    run_batch: Callable[[list[T]], list[R]] = partial(_run_batch, run, mutant)
     for results in map_in_processes(run_batch, batches, jobs):
         yield from results
 
 
-def _run_batch(run: Callable[[_T], _R], mutant: str | None, trials: list[_T]) -> list[_R]:
+def _run_batch[T, R](run: Callable[[T], R], mutant: str | None, trials: list[T]) -> list[R]:
     with deferred_gc(), injected(mutant):
         return [run(trial) for trial in trials]

@@ -39,7 +39,7 @@ _CHANGES_PER_WATCH: Final = 50_000 / 6_000
 
 
 @asynccontextmanager
-async def _open_clients(target: Target) -> AsyncIterator[list["EtcdClient"]]:
+async def _open_clients(target: Target) -> AsyncIterator[list[EtcdClient]]:
     assert target.etcd is not None
     async with AsyncExitStack() as stack:
         yield [await stack.enter_async_context(target.access.etcd(target.etcd)) for _ in range(CLIENTS)]
@@ -49,22 +49,22 @@ async def _current_etcd_revision(client: AsyncClient) -> int:
     return await current_revision(client) + 1  # an empty etcd is at revision 1
 
 
-async def _call(client: "EtcdClient", method: str, request: Message) -> Any:
+async def _call(client: EtcdClient, method: str, request: Message) -> Any:
     return await client.call(method, request, timeout_s=TIMEOUT_S)
 
 
-async def _call_from_all_clients(clients: Sequence["EtcdClient"], method: str, request: Message) -> Any:
+async def _call_from_all_clients(clients: Sequence[EtcdClient], method: str, request: Message) -> Any:
     """Sends the request from every client at once. Returns one of the responses."""
     return (await run_concurrently(_call(client, method, request) for client in clients))[0]
 
 
-def _open_watches(client: "EtcdClient", numbers: Sequence[int], start: int = 0) -> AsyncGenerator[Any, None]:
+def _open_watches(client: EtcdClient, numbers: Sequence[int], start: int = 0) -> AsyncGenerator[Any]:
     """Open one gRPC stream with a watch for each of these keys."""
     creations = (rpc_pb2.WatchCreateRequest(key=key(number).encode(), start_revision=start) for number in numbers)
     return client.watch(*(rpc_pb2.WatchRequest(create_request=creation) for creation in creations))
 
 
-async def _read_watch_responses(stream: AsyncGenerator[Any, None], *, created: int = 0, events: int = 0) -> None:
+async def _read_watch_responses(stream: AsyncGenerator[Any], *, created: int = 0, events: int = 0) -> None:
     """Read until `created` watches were confirmed and `events` events have arrived."""
     while created > 0 or events > 0:
         response = await anext(stream)

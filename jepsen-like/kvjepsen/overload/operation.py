@@ -4,14 +4,12 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple
 
 from kvjepsen.run.access import NO_CREDENTIALS, Access
 from kvstore import limits
 from kvstore.client import AsyncClient, Put
 from kvstore.errors import KvError, LocalError, Overloaded, StorageFull
-
-T = TypeVar("T")
 
 PREFIX: Final = "overload/"
 TIMEOUT_S: Final = 120.0
@@ -94,7 +92,7 @@ def expect_equal(what: str, actual: object, expected: object) -> None:
         raise WrongReply(f"{what}: {actual!s:.200} instead of {expected!s:.200}")
 
 
-async def run_concurrently(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def run_concurrently[T](calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run all `calls` concurrently. The first failure cancels the others, and is raised."""
     try:
         async with asyncio.TaskGroup() as group:
@@ -104,7 +102,7 @@ async def run_concurrently(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     return [task.result() for task in tasks]
 
 
-async def run_in_batches(count: int, call: Callable[[int], Coroutine[Any, Any, T]]) -> list[T]:
+async def run_in_batches[T](count: int, call: Callable[[int], Coroutine[Any, Any, T]]) -> list[T]:
     """Await `call(0)` to `call(count - 1)`, a hundred at a time, so that new connections fit the listen backlog."""
     results: list[T] = []
     for first in range(0, count, CONNECTING_MAX):

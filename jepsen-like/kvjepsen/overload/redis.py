@@ -419,7 +419,7 @@ class Subscriber:
         self._parser = hiredis.Reader()
 
     @classmethod
-    async def open(cls, target: Target, stack: ExitStack) -> "Subscriber":
+    async def open(cls, target: Target, stack: ExitStack) -> Subscriber:
         """Connect and authenticate. `stack` closes the connection."""
         assert target.redis is not None
         access = target.access

@@ -3,7 +3,7 @@
 import html
 from collections.abc import Iterable, Sequence
 from decimal import Decimal
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from kvjepsen import limits
 
@@ -23,7 +23,7 @@ class Html(str):
     __slots__ = ()
 
 
-Child: TypeAlias = "str | int | Iterable[Child] | None"
+type Child = "str | int | Iterable[Child] | None"
 
 
 def printable(text: str, chars_max: int = limits.REPORT_TEXT_CHARS_MAX) -> str:

@@ -52,7 +52,7 @@ class TimeAxis(NamedTuple):
     end_ns: int
 
     @classmethod
-    def for_run(cls, run: Run) -> "TimeAxis":
+    def for_run(cls, run: Run) -> TimeAxis:
         """Return an axis that spans the whole run."""
         return cls(run.start_ns, run.end_ns)
 

@@ -50,7 +50,7 @@ class Access:
         """Return a RedisClient. Each of its connections authenticates, then sends the commands in `first`."""
         return RedisClient(address, *self._auth_commands(), *first, tls=self.tls)
 
-    def etcd(self, address: str) -> "EtcdClient":
+    def etcd(self, address: str) -> EtcdClient:
         """Return an EtcdClient with this token and these TLS settings."""
         from kvstore.etcd.client import EtcdClient  # its dependencies are optional
 

@@ -42,7 +42,7 @@ async def probe_endpoints(nodes: Mapping[str, str], access: Access) -> list[Unre
         try:
             async with access.client([url], timeout_s=limits.CHAOS_ATTACH_S_MAX, sessions=False) as client:
                 await client.cluster_document()
-        except (Unauthenticated, Forbidden):
+        except Unauthenticated, Forbidden:
             raise
         except (KvError, LocalError) as error:
             return UnreachableEndpoint(url, error.detail if isinstance(error, KvError) else str(error))

@@ -30,7 +30,7 @@ class Connection:
         self._writer = writer
 
     @classmethod
-    async def open(cls, port: int) -> "Connection":
+    async def open(cls, port: int) -> Connection:
         """Connect to a local port. Raises OSError."""
         return cls(*await asyncio.open_connection(HOST, port))
 

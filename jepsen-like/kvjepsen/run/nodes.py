@@ -2,7 +2,7 @@
 
 import subprocess
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from kvcluster.supervisor import START_TIMEOUT_S, Cluster
 from kvjepsen import held_disk
@@ -90,7 +90,8 @@ class Nodes:
         if self._has_small_sizes:
             values |= {cluster_settings.HISTORY_REVISIONS_MAX: _HISTORY_CHANGES, **small_sizes.LIMITS}
 
-        defaults = {setting.name: setting.default for setting in SETTINGS} | cluster_settings._DEFAULTS | vars(limits)
+        defaults: dict[str, Any] = {setting.name: setting.default for setting in SETTINGS}
+        defaults |= cluster_settings._DEFAULTS | vars(limits)
         return [ChangedSetting(name, value, int(defaults[name])) for name, value in values.items()]
 
     def not_applied(self) -> list[str]:

@@ -6,7 +6,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Final, NamedTuple
 
 from kvcluster import probe
 from kvcluster.probe import own_member_entry
@@ -57,7 +57,7 @@ class Observer:
             while not stop.is_set():
                 try:
                     view = _own_state(await client.cluster_document())
-                except (KvError, LocalError):
+                except KvError, LocalError:
                     view = {"role": None}
                 if self.views.get(name) != view:
                     self.views[name] = view
@@ -164,11 +164,8 @@ async def wait_for_leader(client: AsyncClient, among: Iterable[str]) -> str:
 # A thread cannot be cancelled, so a cancelled caller first waits for the call to finish. Otherwise the thread could
 # restart a cluster that the caller's cleanup has just stopped.
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-async def in_thread(call: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
+async def in_thread[**P, T](call: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
     """Like asyncio.to_thread, but waits for the call to finish even if cancelled."""
     result = asyncio.get_running_loop().run_in_executor(None, partial(call, *arguments, **keywords))
     try:

@@ -92,7 +92,7 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     workers: int = 0
     memory_mib: int = 0
 
-    def validate(self) -> "Plan":
+    def validate(self) -> Plan:
         """Validate the plan and return it. Raises BadPlan."""
         if "watch" in self.workloads:  # `model` checks watches, and the commands of older reports have this name
             workloads = tuple("model" if name == "watch" else name for name in self.workloads)

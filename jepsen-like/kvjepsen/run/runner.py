@@ -487,21 +487,21 @@ class _PhaseRunner:
         context.can_drop_packets = not why_not
         return context
 
-    async def _stop_tasks(self, tasks: list["asyncio.Task[None]"]) -> None:
+    async def _stop_tasks(self, tasks: list[asyncio.Task[None]]) -> None:
         self._stop.set()
         self._finished.set()
         for result in await asyncio.gather(*tasks, return_exceptions=True):
             if isinstance(result, BaseException) and self._record.problem is None:
                 self._record.problem = f"the harness itself failed: {result!r}"
 
-    async def _run_phases(self, faults: list[str], load: list["asyncio.Task[None]"]) -> None:
+    async def _run_phases(self, faults: list[str], load: list[asyncio.Task[None]]) -> None:
         await self._run_phase("before", self._quiet_s, load)
         await self._run_fault_phase(faults, load)
         await self._run_phase("after", self._quiet_s, load)
         self._stop.set()
         await asyncio.gather(*load)
 
-    async def _run_fault_phase(self, faults: list[str], load: list["asyncio.Task[None]"]) -> None:
+    async def _run_fault_phase(self, faults: list[str], load: list[asyncio.Task[None]]) -> None:
         seconds = self._plan.seconds - 2 * self._quiet_s
         if self._nemesis is None:
             await self._run_phase("faults", seconds, load)
@@ -524,7 +524,7 @@ class _PhaseRunner:
         phases[-1] = phases[-1]._replace(to_ns=time.monotonic_ns())
 
     async def _run_phase(
-        self, name: Literal["before", "faults", "after"], seconds: float, tasks: list["asyncio.Task[None]"]
+        self, name: Literal["before", "faults", "after"], seconds: float, tasks: list[asyncio.Task[None]]
     ) -> None:
         """Run a phase for `seconds`, or until one of `tasks` ends, which is an error.
 

@@ -66,7 +66,7 @@ class Bank(Workload):
         keys = [_PREFIX + account.encode() for account in (payer, payee)]
         try:
             records = [await worker.client.get(key, timeout_s=READ_S_MAX) for key in keys]
-        except (KvError, LocalError):
+        except KvError, LocalError:
             return
         source, target = records
         if source is None or target is None:

@@ -128,7 +128,7 @@ class EtcdLock:
 
 
 async def watch_changes(
-    client: "EtcdClient", prefix: bytes, start: int, *, previous: bool
+    client: EtcdClient, prefix: bytes, start: int, *, previous: bool
 ) -> AsyncIterator[list[Change]]:
     """Yield lists of the changes under `prefix`, from revision `start` on. A revision is never split across lists.
 
@@ -158,7 +158,7 @@ async def _call(worker: Worker, name: str, request: Any) -> Any:
     return await _client(worker).call(name, request, timeout_s=WRITE_S_MAX)
 
 
-def _client(worker: Worker) -> "EtcdClient":
+def _client(worker: Worker) -> EtcdClient:
     assert worker.etcd is not None
     return worker.etcd
 

@@ -70,7 +70,7 @@ class LeasedKeys(Workload):
         granted_ns = time.monotonic_ns()
         try:
             lease = await worker.client.grant(ttl_s, timeout_s=WRITE_S_MAX)
-        except (KvError, LocalError):
+        except KvError, LocalError:
             return
 
         key = f"lease/{len(self._keys)}"

@@ -47,7 +47,7 @@ class Locks(Workload):
         lock = worker.client.lock(f"{key}/turn", _TTL_S, timeout_s=WRITE_S_MAX)
         try:
             await lock.acquire(_WAIT_S_MAX)
-        except (KvError, LocalError, TimeoutError):
+        except KvError, LocalError, TimeoutError:
             worker.context.counts["locks not got"] += 1
             return
 
@@ -73,7 +73,7 @@ class Locks(Workload):
         try:
             try:
                 await lock.acquire(_WAIT_S_MAX)
-            except (KvError, LocalError):
+            except KvError, LocalError:
                 worker.context.counts["locks not got"] += 1
                 return
 
@@ -91,7 +91,7 @@ class Locks(Workload):
         lease = int(lock.key.rpartition(b"/")[2], 16)  # a holder's key ends with its lease, in hexadecimal
         try:
             await worker.client.revoke(lease, timeout_s=WRITE_S_MAX)
-        except (KvError, LocalError):
+        except KvError, LocalError:
             return
         await asyncio.sleep(worker.rng.uniform(0, _PAUSE_S_MAX))
 

@@ -46,7 +46,7 @@ class Roles(Workload):
             await admin.grant_permission(name, ("read", "write"), key=key, timeout_s=WRITE_S_MAX)
             await admin.add_user(name, password, timeout_s=WRITE_S_MAX)
             token, _ = await admin.get_token(name, password, timeout_s=WRITE_S_MAX)
-        except (KvError, LocalError):
+        except KvError, LocalError:
             return
 
         async with replace(self.context.access, token=token).client([self.context.nodes[worker.node]]) as user:

@@ -127,7 +127,7 @@ class Worker:
         client: AsyncClient,
         rng: random.Random,
         redis: RedisClient | None = None,
-        etcd: "EtcdClient | None" = None,
+        etcd: EtcdClient | None = None,
     ) -> None:
         self.context = context
         self.name = name
@@ -533,7 +533,7 @@ class ReadResult(NamedTuple):
     revision: int | None = None
 
     @classmethod
-    def of(cls, record: Record | None) -> "ReadResult":
+    def of(cls, record: Record | None) -> ReadResult:
         if record is None:
             return cls(value=None, revision=0)
         return cls(json.loads(record.value), record.mod_revision)

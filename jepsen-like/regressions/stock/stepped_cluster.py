@@ -29,7 +29,7 @@ class Killed(BaseException):
 class Network(Transport):
     """The library's transport. Messages wait in `SteppedCluster.queues` until the script delivers them."""
 
-    def __init__(self, cluster: "SteppedCluster", name: str) -> None:
+    def __init__(self, cluster: SteppedCluster, name: str) -> None:
         super().__init__(None, None, [])
         self._cluster = cluster
         self._name = name

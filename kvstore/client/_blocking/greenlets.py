@@ -41,10 +41,10 @@ class _AsyncioState(NamedTuple):
     """What asyncio records for a thread."""
 
     loop: asyncio.AbstractEventLoop | None = None
-    task: "asyncio.Task[Any] | None" = None
+    task: asyncio.Task[Any] | None = None
     hooks: tuple[Any, ...] = (None, None)
 
-    def swap(self) -> "_AsyncioState":
+    def swap(self) -> _AsyncioState:
         """Makes this the state of the thread, and returns the former one."""
         loop = asyncio._get_running_loop()
         task = None if loop is None else asyncio.current_task(loop)

@@ -21,7 +21,7 @@ import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import nullcontext, suppress
 from types import GenericAlias
-from typing import Any, Concatenate, Final, Generic, NoReturn, ParamSpec, TypeVar, get_args, get_origin
+from typing import Any, Concatenate, Final, NoReturn, get_args, get_origin
 
 from kvstore import limits
 from kvstore.client._blocking import greenlets
@@ -30,11 +30,6 @@ from kvstore.client._http.binding import LoopBinding
 from kvstore.errors import ConnectionLost
 from kvstore.util.clock import monotonic_clock
 from kvstore.util.tasks import Tasks
-
-P = ParamSpec("P")
-T = TypeVar("T")
-A = TypeVar("A")
-A_co = TypeVar("A_co", covariant=True)
 
 _CLOSED: Final = "the client was closed before the response arrived"
 
@@ -57,7 +52,7 @@ class Latch:
         return self._unset.acquire(True, timeout_s)
 
 
-class _Job(Generic[T]):
+class _Job[T]:
     """A coroutine for which another thread waits. The loop starts and cancels it."""
 
     _value: T
@@ -146,7 +141,7 @@ class LoopThread:
         """Whether this process is a child of the one that has the thread."""
         return self._binding.forked
 
-    def successor(self) -> "LoopThread":
+    def successor(self) -> LoopThread:
         """The thread that replaces this one in a forked child. Concurrent callers get the same one."""
         return self._successors.setdefault(os.getpid(), LoopThread())
 
@@ -154,7 +149,7 @@ class LoopThread:
         """Raises WrongLoop in a forked child."""
         self._binding.check_process()
 
-    def run(self, work: Coroutine[Any, Any, T], *, cleanup: bool = False) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T], *, cleanup: bool = False) -> T:
         """The result of `work`. Raises RuntimeError after `close`, and ConnectionLost if it is closed meanwhile. A
         `cleanup` continues if its caller is interrupted.
         """
@@ -170,7 +165,7 @@ class LoopThread:
         finally:
             self._open.discard(job)
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Like `run`, for a plain function."""
 
         async def work() -> T:
@@ -192,14 +187,14 @@ class LoopThread:
         self.check()
         raise RuntimeError("the client is closed")
 
-    def iterate(self, items: AsyncIterator[T], *, endless: bool) -> Iterator[T]:
+    def iterate[T](self, items: AsyncIterator[T], *, endless: bool) -> Iterator[T]:
         """The items, each fetched on demand. Closing ends an `endless` iteration. Any other raises then, so that a part
         is never taken for the whole.
         """
         while True:
             try:
                 boxed = self.run(_next(items))
-            except (RuntimeError, ConnectionLost):
+            except RuntimeError, ConnectionLost:
                 if endless and self._closed:
                     return
                 raise
@@ -208,7 +203,7 @@ class LoopThread:
             (item,) = boxed
             yield item
 
-    def iterate_pages(self, pages: AsyncIterator[Sequence[T]], *, endless: bool) -> Iterator[T]:
+    def iterate_pages[T](self, pages: AsyncIterator[Sequence[T]], *, endless: bool) -> Iterator[T]:
         """Like `iterate`, for the items of `pages`."""
         for page in self.iterate(pages, endless=endless):
             for item in page:
@@ -263,17 +258,17 @@ def _stop(binding: LoopBinding) -> None:
         loop.call_soon_threadsafe(loop.stop)
 
 
-async def _next(items: AsyncIterator[T]) -> tuple[T] | None:
+async def _next[T](items: AsyncIterator[T]) -> tuple[T] | None:
     """The next item in a tuple, or None at the end: StopAsyncIteration does not pass through a future."""
     async for item in items:
         return (item,)
     return None
 
 
-class Wrapper(Generic[A_co]):
+class Wrapper[A]:
     """The blocking form of an object of the asynchronous client."""
 
-    def __init__(self, runner: LoopThread, wrapped: A_co) -> None:
+    def __init__(self, runner: LoopThread, wrapped: A) -> None:
         self._thread = runner
         self._wrapped = wrapped
 
@@ -281,7 +276,9 @@ class Wrapper(Generic[A_co]):
         return self._thread
 
 
-def blocking(method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Wrapper[A], P], T]:
+def blocking[A, **P, T](
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Wrapper[A], P], T]:
     """The blocking form of `method`, with the same arguments, types and docstring."""
 
     def call(self: Wrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -291,7 +288,7 @@ def blocking(method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]]) -> Cal
     return call
 
 
-def blocking_iterator(
+def blocking_iterator[A, **P, T](
     method: Callable[Concatenate[A, P], AsyncIterator[T]], *, endless: bool = False
 ) -> Callable[Concatenate[Wrapper[A], P], Iterator[T]]:
     """The blocking form of an asynchronous generator; see `LoopThread.iterate`."""

@@ -334,5 +334,5 @@ def _number_header(headers: Mapping[str, str], name: str, meaning: str) -> int:
     """The number in the header `name` of a backup. `meaning` completes the error message if there is none."""
     try:
         return int(headers[name])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise foreign(f"a backup that does not say {meaning}", read=True) from None

@@ -6,12 +6,10 @@
    They hold the client only as `at_quorum(client)`, so none of their calls can inherit it.
 """
 
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.client.arguments import InvalidArgument, LevelName, level_name
 from kvstore.errors import BadRequest
-
-C = TypeVar("C")
 
 _OTHER_LEVELS: Final = ("one", "all")
 
@@ -40,7 +38,7 @@ class HasDefaultLevel:
             error.args = (f"{error.detail}. The client's default level is {level}: pass another level= to this call.",)
 
 
-def at_quorum(client: C) -> C:
+def at_quorum[C](client: C) -> C:
     """`client` with the default level quorum. Both share all other state: connections, session, leases and closing."""
     if getattr(client, "_default_level", None) not in _OTHER_LEVELS:
         return client

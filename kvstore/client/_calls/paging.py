@@ -4,13 +4,10 @@ import functools
 import inspect
 from collections.abc import AsyncIterator, Callable, Sequence
 from types import GenericAlias
-from typing import Any, ParamSpec, TypeVar, get_args
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Any, get_args
 
 
-def flattened(pages: Callable[P, AsyncIterator[Sequence[T]]]) -> Callable[P, AsyncIterator[T]]:
+def flattened[**P, T](pages: Callable[P, AsyncIterator[Sequence[T]]]) -> Callable[P, AsyncIterator[T]]:
     """Decorator: turns a generator of pages into one of their items.
 
     The blocking client calls the original (`pages_of`), so that it crosses threads only once for each page.

@@ -98,5 +98,5 @@ def _has_more(stored: Any, known: Any) -> bool:
     if isinstance(stored, dict):
         return any(name not in known or _has_more(value, known[name]) for name, value in stored.items())
     if isinstance(stored, list):
-        return len(stored) > len(known) or any(map(_has_more, stored, known))
+        return len(stored) > len(known) or any(map(_has_more, stored, known, strict=False))
     return False

@@ -170,7 +170,7 @@ class Connection(asyncio.Protocol):
         idle_s: float,
         *,
         whole: bool,
-        on_silence: "Callable[[Connection], None] | None" = None,
+        on_silence: Callable[[Connection], None] | None = None,
     ) -> None:
         """Sends `request` and waits for the `whole` response, or only its head. Raises AttemptFailed: TimedOut at
         `ends`, and after being idle for `idle_s`. `on_silence` is called at intervals while a movable or hedged

@@ -12,16 +12,14 @@ A TLS handshake costs as much as dozens of requests. A thousand at once take so 
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from kvstore.client._http.interface import NotSent, QueueTimedOut
 
 CLIENT_DIALS_MAX: Final = 8  # connection attempts in flight, for each endpoint
 
-C = TypeVar("C")
 
-
-class DialQueue(Generic[C]):
+class DialQueue[C]:
     """The callers that need a connection to one endpoint. `C` is the type of a connection."""
 
     def __init__(self) -> None:

@@ -58,16 +58,16 @@ class Request(NamedTuple):
 
     def for_attempt(
         self, query: str, *, movable: bool, probe_s: float, only_endpoint: bool, hedge: Hedge | None
-    ) -> "Request":
+    ) -> Request:
         """A copy with the fields of one attempt. Faster than `_replace`."""
         fields = (self.method, self.path, query, *self[3:-4], movable, probe_s, only_endpoint, hedge)
         return tuple.__new__(type(self), fields)
 
-    def with_headers(self, headers: Mapping[str, str]) -> "Request":
+    def with_headers(self, headers: Mapping[str, str]) -> Request:
         """A copy with other headers. Faster than `_replace`."""
         return tuple.__new__(type(self), (self.method, self.path, self.query, headers, *self[4:]))
 
-    def with_name(self, header: str, name: str) -> "Request":
+    def with_name(self, header: str, name: str) -> Request:
         """This write with its session sequence or idempotency key."""
         return self.with_headers({**self.headers, header: name})
 

@@ -135,7 +135,7 @@ class HttpTransport:
                     connection.contact.response_s = loop.time() - started
                 self._check_response(connection)
                 return connection.reply()
-            except (TimedOut, asyncio.CancelledError):
+            except TimedOut, asyncio.CancelledError:
                 self._abandon(connection, request.waits_s)
                 raise
             finally:

@@ -138,6 +138,6 @@ async def _getaddrinfo(host: str, port: int) -> list[Any]:
 
     try:
         threading.Thread(target=look_up, name="kvstore-lookup", daemon=True).start()
-    except RuntimeError:  # Python 3.12 starts no thread while it exits
+    except RuntimeError:  # Python starts no thread while it exits
         look_up()
     return await asyncio.wrap_future(lookup)

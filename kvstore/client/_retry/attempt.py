@@ -35,7 +35,7 @@ _DOUBLINGS_MAX: Final = 10
 class Credentials(Protocol):
     """The source of a client's tokens (login.py)."""
 
-    async def token(self, attempt: "Attempt", request: Request) -> str | None:
+    async def token(self, attempt: Attempt, request: Request) -> str | None:
         """The token for `request`, if it needs one. Raises KvError or NotSent."""
 
     def discard(self, token: str | None) -> bool:
@@ -180,7 +180,7 @@ class Attempt:
     async def _exchange_copy(self, request: Request, hedge: Hedge | None) -> Reply:
         try:
             return await self._exchange(request, hedge)
-        except (Unauthenticated, Forbidden):
+        except Unauthenticated, Forbidden:
             changes_auth = request.write and request.path.startswith(_AUTH_PREFIX) and request.path != LOGIN_PATH
             if changes_auth:
                 # The original may have revoked this client's access. Then only its response can report the success.

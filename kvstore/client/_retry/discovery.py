@@ -275,7 +275,7 @@ class DiscoveringTransport:
             # Stop refreshing: an idle client with an outdated password must not get its user locked out.
             self._cancel_timer()
             return None
-        except (AttemptFailed, KvError, TokenRejected, Unsendable):
+        except AttemptFailed, KvError, TokenRejected, Unsendable:
             return None
 
     async def _on_response(self, endpoint: str, status: int, deadline: float) -> None:
@@ -324,7 +324,7 @@ class DiscoveringTransport:
             contextvars.Context().run(self._refreshes.start, self.refresh())
 
 
-def _on_timer(reference: "weakref.ref[DiscoveringTransport]") -> None:
+def _on_timer(reference: weakref.ref[DiscoveringTransport]) -> None:
     transport = reference()
     if transport is not None:
         transport._start_refresh()

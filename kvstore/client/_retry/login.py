@@ -48,7 +48,8 @@ class Login:
 
         # A keepalive must not wait for a login that is queued behind other requests. Discovery has its own transport.
         key = attempt.transport, attempt.endpoint, request.urgent
-        login = self._logins.join(key, attempt, partial(self._log_in, urgent=request.urgent))
+        log_in = partial(self._log_in, urgent=request.urgent)
+        login = self._logins.join(key, attempt, log_in)  # type: ignore[arg-type]  # a transport is hashed by identity
         if now < self._expires_at:
             return self._token  # rule 3
 
@@ -105,7 +106,7 @@ def _parse_token(reply: Reply) -> tuple[str, float]:
     try:
         document = json.loads(reply.body)
         token, lifetime_s = document["token"], float(document["expires_seconds"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise foreign("not a token", read=True) from None
     if not isinstance(token, str) or len(token) > limits.TOKEN_CHARS_MAX:
         raise foreign("not a token", read=True)

@@ -48,7 +48,7 @@ async def poll_receipt(fetch: Callable[[float], Awaitable[Receipt]], pacing: Pac
             # The node that knows it may come back. After a short poll, it may only be far away.
             if latest is None or left_s >= limits.RECEIPT_POLL_S_MAX:
                 latest = error
-        except (DeadlineExceeded, CannotConnect):
+        except DeadlineExceeded, CannotConnect:
             # A later poll may have had too little time to get past a failed node.
             if latest is None:
                 raise
@@ -128,7 +128,7 @@ class RepeatedWrites:
                 receipt = await poll_receipt(partial(fetch, receipt_id), self._pacing, deadline)
                 if receipt.state == "pending":
                     return False
-        except (KvError, LocalError):
+        except KvError, LocalError:
             return False
         return True
 

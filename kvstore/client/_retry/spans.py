@@ -53,7 +53,7 @@ def _span(trace: Any, operation: str) -> Iterator[None]:
         reset_token = REQUEST.set((request_id, parent))
         try:
             yield
-        except (NotFound, PreconditionFailed):
+        except NotFound, PreconditionFailed:
             raise  # ordinary results
         except (KvError, LocalError) as error:
             current_span.set_status(trace.StatusCode.ERROR)

@@ -383,7 +383,7 @@ class Connection(asyncio.Protocol):
     async def _answer(self, stream: Stream) -> None:
         try:
             await self._serve(stream)
-        except (StreamGone, asyncio.CancelledError):
+        except StreamGone, asyncio.CancelledError:
             pass
         except Exception:
             _log.exception("stream_failed", path=stream.headers[b":path"].decode("latin-1"))
@@ -519,7 +519,7 @@ class Connection(asyncio.Protocol):
         """Send a response as flow control allows."""
         try:
             await stream.send(data, head=head, trailers=trailers)
-        except (StreamGone, asyncio.CancelledError):
+        except StreamGone, asyncio.CancelledError:
             pass
         finally:
             self.answered(stream)

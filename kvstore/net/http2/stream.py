@@ -60,7 +60,7 @@ class Stream:
     )
 
     def __init__(
-        self, connection: "Connection", stream_id: int, headers: Headers, timeout: bytes, send_window: int
+        self, connection: Connection, stream_id: int, headers: Headers, timeout: bytes, send_window: int
     ) -> None:
         self.id = stream_id
         self.headers = headers

@@ -278,7 +278,7 @@ class BackupDirectory:
         if backup not in self._intact:
             try:
                 check_snapshot(self._disk, self.path(backup), self._vault)
-            except (CorruptData, WrongKey, OSError):
+            except CorruptData, WrongKey, OSError:
                 self._intact[backup] = False
             else:
                 self._intact[backup] = True

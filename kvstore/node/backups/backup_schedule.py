@@ -18,7 +18,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import structlog
 
@@ -36,7 +36,6 @@ from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger()
 
-T = TypeVar("T")
 
 ROOM_CHECK_S: Final = 5.0
 # btrfs and ZFS report the space of a removed file only after their next commit. An earlier check would remove more.
@@ -51,7 +50,7 @@ class _DaemonWorker:
         self._thread = threading.Thread(target=self._run, name="backup", daemon=True)
         self._thread.start()
 
-    def submit(self, call: Callable[[], T]) -> Future[T]:
+    def submit[T](self, call: Callable[[], T]) -> Future[T]:
         future: Future[T] = Future()
         self._calls.put((call, future))
         return future
@@ -181,7 +180,7 @@ class ScheduledBackups:
             await asyncio.sleep(limits.HEALTH_CHECK_S)
             reason = self._not_ready()
 
-    async def _in_thread(self, call: Callable[[], T]) -> T:
+    async def _in_thread[T](self, call: Callable[[], T]) -> T:
         """Run `call` in the worker thread, and return its result.
 
         A call that hangs cannot be interrupted. If it takes too long, the backup alarm is set and the wait continues.

@@ -62,7 +62,7 @@ class RequestTimeouts:
         self._timer_at = min(due, now + _SWEEP_INTERVAL_S_MAX)
         self._timer = self.loop.call_later(self._timer_at - now + _TIMER_RESOLUTION_S, self._sweep)
 
-    async def wait(self, future: "asyncio.Future[Any]", deadline: float) -> Any:
+    async def wait(self, future: asyncio.Future[Any], deadline: float) -> Any:
         """Await `future` and return its result. Raises Expired if it is not done by `deadline`."""
         bucket = self.add_waiter(future, deadline)
         try:

@@ -50,7 +50,7 @@ class WallOffset:
             return False
         return abs(offset_ms - recorded_ms) <= limits.WALL_OFFSET_ERROR_MS_MAX
 
-    def _on_outcome(self, proposal: "asyncio.Future[Any]") -> None:
+    def _on_outcome(self, proposal: asyncio.Future[Any]) -> None:
         self.is_proposed = False
         if not proposal.cancelled():
             proposal.exception()  # after a failure, the next comparison of the clocks proposes again

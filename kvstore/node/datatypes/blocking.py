@@ -1,9 +1,7 @@
 """How a blocking read or pop waits, whatever the protocol: in a way that ends with its client's connection."""
 
 from collections.abc import Awaitable, Coroutine
-from typing import Any, Protocol, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Protocol
 
 
 class Interruptible(Protocol):
@@ -13,10 +11,10 @@ class Interruptible(Protocol):
     taken for a client that is known to have left.
     """
 
-    def __call__(self, wait: Coroutine[Any, Any, T], /) -> Awaitable[T]:
+    def __call__[T](self, wait: Coroutine[Any, Any, T], /) -> Awaitable[T]:
         """The result of `wait`."""
 
 
-def uninterrupted(wait: Coroutine[Any, Any, T], /) -> Awaitable[T]:
+def uninterrupted[T](wait: Coroutine[Any, Any, T], /) -> Awaitable[T]:
     """The `Interruptible` of a caller without a connection."""
     return wait

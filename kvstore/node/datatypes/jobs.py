@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -19,9 +19,6 @@ from kvstore.model.primitives import database_prefix, prefix_end
 from kvstore.node.queries import Query, State
 from kvstore.state.datatypes.collection_types import Collection, Hash, Set, SortedSet
 from kvstore.state.machine import Machine
-
-C = TypeVar("C", bound=Collection)
-T = TypeVar("T")
 
 _KOMBU_SEPARATOR: Final = b"\x06\x16"
 _KOMBU_PRIORITIES: Final = range(1, 10)
@@ -84,7 +81,7 @@ class _Limiter:
 
     truncated: bool = False
 
-    def take(self, items: Iterable[T], limit: int) -> list[T]:
+    def take[T](self, items: Iterable[T], limit: int) -> list[T]:
         taken = list(islice(items, limit + 1))
         if len(taken) > limit:
             self.truncated = True
@@ -99,7 +96,7 @@ class _Database(NamedTuple):
     now_ms: int
     limiter: _Limiter
 
-    def get(self, name: bytes, cls: type[C]) -> C:
+    def get[C: Collection](self, name: bytes, cls: type[C]) -> C:
         """The collection `name`; an empty one if it is missing, or not of the type `cls`."""
         collection = self.machine.collections.get(self.prefix + name)
         return collection if isinstance(collection, cls) else cls()
@@ -199,7 +196,7 @@ def _kombu_route(message: bytes) -> tuple[bytes, bytes]:
         # The message may be large, so only what follows its closing brace is decoded.
         _, _, tail = message[-_KOMBU_ROUTE_BYTES_MAX:].rpartition(b"},")
         exchange, routing_key = msgspec.json.decode(b"[" + tail, type=tuple[str, str])
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         return b"", b""
     return exchange.encode(), routing_key.encode()
 

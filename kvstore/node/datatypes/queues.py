@@ -9,7 +9,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore import limits
 from kvstore.errors import KvError
@@ -25,7 +25,6 @@ from kvstore.util.tasks import Tasks
 # Blocked clients of one queue whose pops are in flight together.
 QUEUE_WOKEN_MAX: Final = 128
 
-T = TypeVar("T")
 
 _POP_COST_ITEMS: Final = 32
 
@@ -35,7 +34,7 @@ class _Waiter:
 
     __slots__ = ("kind", "woken")
 
-    def __init__(self, kind: int, woken: "asyncio.Future[None]") -> None:
+    def __init__(self, kind: int, woken: asyncio.Future[None]) -> None:
         self.kind = kind
         self.woken = woken
 
@@ -51,7 +50,7 @@ class Waiters:
         # `filled` is None after a snapshot, which may have filled any queue.
         store.on_collections_changed(lambda filled, _: self._wake(list(self._queues) if filled is None else filled))
 
-    async def block(
+    async def block[T](
         self,
         names: Sequence[bytes],
         kind: int,

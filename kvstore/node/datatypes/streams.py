@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore import limits
 from kvstore.errors import BadRequest, KvError, NotAVoter, Overloaded, StreamFull, StreamNotFound
@@ -26,8 +26,6 @@ from kvstore.node.health.health import fail_wait
 from kvstore.node.store import DataStore
 from kvstore.state.datatypes.stream_types import Stream
 from kvstore.state.machine import Machine, MachineOwner
-
-T = TypeVar("T")
 
 _WAKE_NEXT_CONSUMER_S: Final = 1.0
 _UNUSED_ID: Final = b""  # a consumer waits for events after its group's position, and not after an id of its own
@@ -131,7 +129,7 @@ class StreamWaits:
                 self._remove_waiter((name, group), woken)
         return True
 
-    def _remove_waiter(self, key: tuple[bytes, bytes | None], woken: "asyncio.Future[None]") -> None:
+    def _remove_waiter(self, key: tuple[bytes, bytes | None], woken: asyncio.Future[None]) -> None:
         waiting = self._waiting.get(key)
         if waiting is not None:
             waiting.pop(woken, None)
@@ -192,12 +190,12 @@ class StreamWaits:
                 _wake(woken)
 
 
-def _wake(woken: "asyncio.Future[None]") -> None:
+def _wake(woken: asyncio.Future[None]) -> None:
     if not woken.done():
         woken.set_result(None)
 
 
-async def view_applied(store: DataStore, query: queries.Query[T], timeout_s: float) -> T:
+async def view_applied[T](store: DataStore, query: queries.Query[T], timeout_s: float) -> T:
     """Run a query of streams on the applied state, if possible without a round trip. Raises KvError."""
     try:
         return await store.view(query, level=Level.ONE, timeout_s=timeout_s)

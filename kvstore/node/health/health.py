@@ -228,7 +228,7 @@ def join_instructions(engine: RaftNode) -> str:
     )
 
 
-def fail_wait(future: "asyncio.Future[None]", reason: str) -> None:
+def fail_wait(future: asyncio.Future[None], reason: str) -> None:
     """End a client's wait for `future` with an error that sends it to another node."""
     if not future.done():
         future.set_exception(Unavailable(reason, read=True))

@@ -105,7 +105,7 @@ class KeyExpiry:
         due = takewhile(lambda key: key[0] < now_ms, self._state.machine.deadlines.ascending())
         return any(islice(due, proposed_count, proposed_count + 1))
 
-    def _on_proposal_done(self, proposal: "asyncio.Future[Any]") -> None:
+    def _on_proposal_done(self, proposal: asyncio.Future[Any]) -> None:
         self._in_flight -= 1
         if proposal.cancelled() or proposal.exception() is not None:
             pause_s = limits.EXPIRY_RETRY_S if self._context.engine.leads else 0.0

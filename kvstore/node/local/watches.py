@@ -75,7 +75,7 @@ class WatchTarget(NamedTuple):
         end = prefix_end(self.key) if self.prefix else successor(self.key)
         return self.key, end
 
-    def simplified(self) -> "WatchTarget":
+    def simplified(self) -> WatchTarget:
         """Return this target without its range restriction `within`, if that restriction is redundant.
 
         It is redundant if it equals the range of the watched key or prefix. Otherwise return the target unchanged.
@@ -99,7 +99,7 @@ class Event(Change):
     _encodings: dict[Callable[[Change], bytes], bytes]
 
     @classmethod
-    def create(cls, revision: int, key: bytes, record: Record | None, previous: Record | None) -> "Event":
+    def create(cls, revision: int, key: bytes, record: Record | None, previous: Record | None) -> Event:
         """A new event, not yet encoded."""
         event = cls(revision, key, record, previous)
         event.size = len(key) + (len(record.value) if record else 0) + (len(previous.value) if previous else 0)
@@ -148,7 +148,7 @@ class _WaitingReader:
 
     __slots__ = ("_woken", "future")
 
-    def __init__(self, future: "asyncio.Future[None]") -> None:
+    def __init__(self, future: asyncio.Future[None]) -> None:
         self.future = future
         self._woken = False
 
@@ -171,7 +171,7 @@ class _WaitingReader:
 class Watch:
     """One watch, created by `Watches.open`. It queues no events until it is first read."""
 
-    def __init__(self, watches: "Watches", deadlines: RequestTimeouts, watched: WatchTarget, start: int) -> None:
+    def __init__(self, watches: Watches, deadlines: RequestTimeouts, watched: WatchTarget, start: int) -> None:
         self.watched = watched
         self.revision = start - 1
         """All changes up to this revision have been delivered."""

@@ -197,7 +197,7 @@ def _apply(machine: Machine, entry: LogEntry, skipped: Container[int] = ()) -> N
     else:
         try:
             machine.apply(index, term, commands.decode(data))
-        except (UnknownFeatureLevel, MemoryError):
+        except UnknownFeatureLevel, MemoryError:
             raise  # the entry is good: it needs a newer version, or a larger machine
         except Exception as error:
             redacted = commands.redact_command(data)

@@ -116,7 +116,7 @@ def inspect(disk: Disk, path: str, vault: Vault = NO_KEYS) -> BackupSummary:
             info = read_snapshot_header(disk, path, vault)
             header = verify_frames(read_snapshot(disk, path, vault))
             return _summary(info, header)
-        except (CorruptSnapshot, UnknownFeatureLevel):
+        except CorruptSnapshot, UnknownFeatureLevel:
             # Check the unread rest too, so that damage is reported even in a backup of a newer format.
             check_snapshot(disk, path, vault)
             raise

@@ -181,7 +181,7 @@ def _salvage_identity(disk: Disk, path: str, damage: list[str]) -> tuple[Identit
     try:
         with suppress_read_error(path, damage):
             return read_identity(disk, path)
-    except (CorruptData, FileNotFoundError):
+    except CorruptData, FileNotFoundError:
         damage.append(f"{path}: unreadable or missing")
     return UNKNOWN_IDENTITY, Configuration(0, ()), True
 

@@ -25,7 +25,7 @@ def read_origin(disk: Disk, path: str, vault: Vault) -> SnapshotOrigin | None:
     try:
         with closing(read_snapshot(disk, path, vault)) as frames:
             loader.add(next(frames, b""))
-    except (CorruptData, CorruptSnapshot, UnknownFeatureLevel, WrongKey, OSError):
+    except CorruptData, CorruptSnapshot, UnknownFeatureLevel, WrongKey, OSError:
         return None
 
     header = loader.header

@@ -59,7 +59,7 @@ async def abandoned_places(group: Sequence[Pending]) -> set[int]:
 
 def submit_future(
     writer: Writer, ops: Sequence[Op], level: Level, deadline: float
-) -> "asyncio.Future[tuple[Sequence[SubmitResult], Acks]]":
+) -> asyncio.Future[tuple[Sequence[SubmitResult], Acks]]:
     """Submit `ops` with their `deadline`, and return a future for their outcome.
 
     The future yields a pair: each operation's result or error, and their `Acks`.

@@ -5,7 +5,6 @@ would withhold a result that this node has.
 """
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from kvstore import write_failures
 from kvstore.errors import BadRequest, KvError
@@ -18,17 +17,15 @@ from kvstore.node.store import Written
 from kvstore.node.writes.large_results import EXPIRED_RESULT, LargeResults
 from kvstore.node.writes.leader_writes import took_effect
 
-T = TypeVar("T")
 
-
-def with_first_outcomes(
+def with_first_outcomes[T](
     context: NodeContext, results: LargeResults, ops: Sequence[Op], level: Level, outcomes: Sequence[T]
 ) -> list[T | Written | KvError]:
     """`outcomes`, in which the failure of each repetition is replaced by the outcome of its first attempt."""
     return [first_outcome(context, results, op, level, outcome) for op, outcome in zip(ops, outcomes, strict=True)]
 
 
-def first_outcome(
+def first_outcome[T](
     context: NodeContext, results: LargeResults, op: Op, level: Level, outcome: T
 ) -> T | Written | KvError:
     """The outcome of an earlier attempt of `op`, if `outcome` is a failure and this node knows one; else `outcome`."""

@@ -36,7 +36,7 @@ class OpenTicket:
 
     id: TicketId
     count: int
-    waiter: "asyncio.Future[Any]"
+    waiter: asyncio.Future[Any]
     """What the call's task awaits: first the response, then the log. A later term fails it with LeaderChanged."""
     results: list[OpResult | None] | None = None
     """Set once their entry is applied. None stands for a write that the leader has refused."""
@@ -118,7 +118,7 @@ class IssuedTickets:
             try:
                 await context.leaders.wait_for_running_election(deadline)
                 leader = await anext(leaders)
-            except (KvError, StopAsyncIteration):
+            except KvError, StopAsyncIteration:
                 break  # without a leader, the log does not advance
             with suppress(*CALL_ERRORS):
                 await self._follow_log(ticket, leader, deadline)

@@ -74,7 +74,7 @@ async def _authenticate(client: Client, user: bytes | None, secret: bytes) -> No
     try:
         user_name = _DEFAULT_USER if user is None else user.decode()
         caller = await _caller(client, user_name, secret.decode())
-    except (Unauthenticated, UnicodeDecodeError):
+    except Unauthenticated, UnicodeDecodeError:
         is_default_user_open = not authenticator.enabled and _DEFAULT_USER not in authenticator.store.auth.users
         if is_default_user_open:
             if user is None:

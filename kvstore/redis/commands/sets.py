@@ -3,7 +3,7 @@
 import random
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 from zlib import crc32
 
 from kvstore import limits
@@ -36,9 +36,7 @@ from kvstore.util import slices
 # A union, intersection or difference of larger operands is computed in shards of about so many members (`_in_shards`).
 REDIS_SET_SHARD_MEMBERS_MAX: Final = 150_000
 
-T = TypeVar("T")
-
-_Sliced = Generator[None, None, T]
+type _Sliced[T] = Generator[None, None, T]
 """A computation that yields after each slice."""
 _Combine = Callable[[Sequence[Collection[bytes]]], _Sliced[dict[bytes, None]]]
 
@@ -226,7 +224,7 @@ def _narrowed(combine: _Combine, sets: list[Collection[bytes]]) -> list[Collecti
     return narrowed
 
 
-def _finish(computation: _Sliced[T]) -> T:
+def _finish[T](computation: _Sliced[T]) -> T:
     """Run all slices at once, and return the result."""
     while True:
         try:

@@ -40,7 +40,7 @@ class _Waiting(Pending):
     keys: Footprint
     client_has_left: Callable[[], bool]
 
-    def __init__(self, batcher: "Batcher", kind: str, callback: Callable[[Any], None]) -> None:
+    def __init__(self, batcher: Batcher, kind: str, callback: Callable[[Any], None]) -> None:
         self.batcher = batcher
         self.kind = kind
         self.callback = callback

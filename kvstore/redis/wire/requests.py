@@ -109,7 +109,7 @@ class Requests:
                 # The mark is removed here. If it came out whole, so did all commands before it.
                 if parsed and parsed.pop() == _MARK and all(map(_is_command, parsed)):
                     return parsed if all(parsed) else [words for words in parsed if words]  # `*0` is no command
-            except (hiredis.HiredisError, TypeError, ValueError):
+            except hiredis.HiredisError, TypeError, ValueError:
                 pass  # parser 3 reports what is wrong
             self._reader = hiredis.Reader()  # the old one may hold a part of this input
         return self._exact.take(data)
@@ -354,7 +354,7 @@ def _split_inline(line: bytes) -> list[bytes] | None:
     return words
 
 
-def _unescaped(match: "re.Match[bytes]") -> bytes:
+def _unescaped(match: re.Match[bytes]) -> bytes:
     code = match[1]
     if len(code) == len(b"x00"):
         return bytes((int(code[1:], 16),))

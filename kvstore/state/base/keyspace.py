@@ -12,14 +12,12 @@ from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import filterfalse, islice
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from sortedcontainers import SortedList
 
 from kvstore.model.primitives import successor
 from kvstore.util.shrinkage import shrink
-
-V = TypeVar("V")
 
 _CHUNK_KEYS: Final = 128
 
@@ -31,12 +29,12 @@ class _Absent:
 _ABSENT: Final = _Absent()
 
 
-class FrozenIteration(Generic[V]):
+class FrozenIteration[V]:
     """A copy-on-write iteration over a `Keyspace`. `done` turns true once every key has been delivered."""
 
     __slots__ = ("_cursor", "_ended", "_keys", "_removed", "_saved", "_values", "done")
 
-    def __init__(self, keys: "SortedList[bytes]", values: Mapping[bytes, V], ended: Callable[[], None]) -> None:
+    def __init__(self, keys: SortedList[bytes], values: Mapping[bytes, V], ended: Callable[[], None]) -> None:
         self._keys = keys
         self._values = values
         self._ended: Callable[[], None] | None = ended  # None once the iteration is closed
@@ -112,7 +110,7 @@ class FrozenIteration(Generic[V]):
                     self._removed.discard(key)
 
 
-class Keyspace(Generic[V]):
+class Keyspace[V]:
     """A sorted map from keys to values: a dict for lookups, and a sorted list of keys for ranges.
 
     With `by_age` it also keeps the order of insertion, for `oldest`. At most one `FrozenIteration` is open at a time;
@@ -189,7 +187,7 @@ class Keyspace(Generic[V]):
 
     def keys_except(
         self,
-        excluded: "SortedList[bytes]",
+        excluded: SortedList[bytes],
         is_excluded: Callable[[bytes], bool],
         start: bytes,
         end: bytes | None,
@@ -231,13 +229,13 @@ class Keyspace(Generic[V]):
         self._iteration = None
 
 
-def count_between(keys: "SortedList[bytes]", start: bytes, end: bytes | None) -> int:
+def count_between(keys: SortedList[bytes], start: bytes, end: bytes | None) -> int:
     """The number of `keys` from `start` up to `end` (exclusive; None: no upper bound). Logarithmic."""
     high = len(keys) if end is None else keys.bisect_left(end)
     return max(0, high - keys.bisect_left(start))
 
 
-def _run_length(keys: "SortedList[bytes]", positions: range, subset: "SortedList[bytes]") -> int:
+def _run_length(keys: SortedList[bytes], positions: range, subset: SortedList[bytes]) -> int:
     """Count the leading `positions` whose keys in `keys` are all in `subset`.
 
     The key at the first position must be in `subset`.

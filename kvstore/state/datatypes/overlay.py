@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterator, MutableMapping, Sequence
 from heapq import merge
 from itertools import chain, filterfalse, islice
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 from zlib import crc32
 
 from sortedcontainers import SortedList
@@ -18,7 +18,6 @@ from sortedcontainers import SortedList
 from kvstore.state.datatypes.collection_types import Collection, Hash, List, Scannable, SortedSet
 from kvstore.state.datatypes.scan_index import CRC_END
 
-V = TypeVar("V")
 ScoredMember = tuple[float, bytes]
 
 _READ_AHEAD: Final = 64
@@ -43,7 +42,7 @@ def overlay(base: Collection) -> Collection:
     return view
 
 
-class _DictOverlay(MutableMapping[bytes, V], Generic[V]):
+class _DictOverlay[V](MutableMapping[bytes, V]):
     """A dict that records its changes on top of a base dict.
 
     A key that is removed and set again is in both `removed` and `added`, so it comes last in iteration order.
@@ -199,7 +198,7 @@ class _SortedListOverlay:
     Its entries are the base without `_removed`, merged with `_added`.
     """
 
-    def __init__(self, base: "SortedList[ScoredMember]") -> None:
+    def __init__(self, base: SortedList[ScoredMember]) -> None:
         self._base = base
         self._removed: SortedList[ScoredMember] = SortedList()
         self._added: SortedList[ScoredMember] = SortedList()

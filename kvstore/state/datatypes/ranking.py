@@ -32,8 +32,7 @@ class Ranking(_ScoredMembers):
         internals: Any = self
         sublist = bisect_left(internals._maxes, entry)
         position = bisect_left(internals._lists[sublist], entry)
-        member: bytes
-        _, member = internals._lists[sublist][position]
+        member: bytes = internals._lists[sublist][position][1]
         internals._delete(sublist, position)
         return member
 

@@ -17,7 +17,7 @@ E7. From feature level 10 on, a group at its limit of consumers makes room for a
     seen consumers that have no pending events. Nothing is lost, because a consumer's next read creates it again.
 """
 
-from __future__ import annotations  # the attribute `bytes` would hide the type since Python 3.14
+from __future__ import annotations  # the attribute `bytes` would hide the type
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b

@@ -96,7 +96,7 @@ class Group:
         self.counted_bytes = 0
         self._hashes = seeded_hasher(b"pending", stream, name)
 
-    def copy(self) -> "Group":
+    def copy(self) -> Group:
         """A copy that can be changed independently."""
         copied = copy(self)
         copied.pending = self.pending.copy()
@@ -229,7 +229,7 @@ class Stream:
         """The estimated memory of the whole stream."""
         return self.bytes + self.overhead_bytes
 
-    def without_groups(self) -> "Stream":
+    def without_groups(self) -> Stream:
         """A copy of everything but the groups."""
         copied = copy(self)
         copied._events = self._events.copy()

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 
 from msgspec import Struct, structs
 
@@ -44,8 +44,6 @@ RENAMED_EVENTS_MAX: Final = 10_000
 _RESULT_ITEM_OVERHEAD_BYTES: Final = 10
 _INTEGER_PATTERN: Final = re.compile(rb"-?[1-9][0-9]{0,18}|0")
 _INT64_RANGE: Final = range(-(1 << 63), 1 << 63)
-
-C = TypeVar("C", bound=Collection)
 
 
 class _StepError(Exception):
@@ -173,7 +171,7 @@ def step_applier(contents: Contents, stamp: RawStamp) -> Callable[[Step], StepRe
     return lambda step: _apply(executor, (step,))[0]
 
 
-def _apply(executor: "_BatchExecutor", to_apply: Sequence[Step]) -> list[StepResult]:
+def _apply(executor: _BatchExecutor, to_apply: Sequence[Step]) -> list[StepResult]:
     """Apply the steps in order, and return the (error code, value) of each. One that fails does not stop the rest."""
     results: list[StepResult] = []
     for step in to_apply:
@@ -307,14 +305,14 @@ class _BatchExecutor:
             return _non_string_kind(self._contents, name) if self._strings[name] is None else STRING
         return kind_of(self._contents, name)
 
-    def _existing_collection(self, name: bytes, cls: type[C]) -> C | None:
+    def _existing_collection[C: Collection](self, name: bytes, cls: type[C]) -> C | None:
         """The collection `name`, ready to be changed; None if it is absent. Raises _StepError if it is not a `cls`."""
         if self._kind(name) not in (None, cls.kind):
             raise _StepError(steps.WRONG_KIND)
         collection = self._collections.get(name)
         return None if collection is None else cast(C, self._collections.writable(collection, name))
 
-    def _get_or_create(self, name: bytes, cls: type[C]) -> C:
+    def _get_or_create[C: Collection](self, name: bytes, cls: type[C]) -> C:
         """Like `_existing_collection`, but an absent one is returned empty. It exists only after `_store`."""
         collection = self._existing_collection(name, cls)
         return cls() if collection is None else collection
@@ -793,11 +791,8 @@ def _new_score(old: float | None, operand: float, flags: int) -> float | None:
     return new
 
 
-S = TypeVar("S", bound=Step)
-
-
 @dataclass(frozen=True, slots=True)
-class StepEffect(Generic[S]):
+class StepEffect[S: Step]:
     """What one kind of step does to the state, and what that costs (`kvstore.state.effects.work`)."""
 
     kind: type[S]

@@ -119,7 +119,7 @@ class _SizeBounds:
     def search(self, element: bytes) -> int:
         return self.length * (COMPARE_COST + len(element) // COMPARED_BYTES_PER_UNIT)
 
-    def include(self, other: "_SizeBounds") -> None:
+    def include(self, other: _SizeBounds) -> None:
         """Widen these bounds to cover `other`, the source of a RENAME to this key. The rename may succeed or fail."""
         if other.length:
             self.length = max(self.length, other.length)

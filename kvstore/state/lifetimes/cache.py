@@ -113,7 +113,7 @@ class Cache:
         return self.policy, self.is_upgrading, self.clock, self.scan_from
 
     @classmethod
-    def from_header(cls, database: Any, header: Any) -> "Cache":
+    def from_header(cls, database: Any, header: Any) -> Cache:
         """The inverse of `header`. Raises ValueError or TypeError if it is malformed."""
         policy, is_upgrading, clock, scan_from = header
         if not (0 < database < limits.REDIS_DATABASES and policy in (EVICT_VOLATILE, EVICT_ANY) and _is_value(clock)):

@@ -8,12 +8,10 @@ list of names. Eviction orders keys by their last use with the same class.
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from kvstore.state.base.digest import DIGEST_MASK, hash_bytes
 from kvstore.util.shrinkage import shrink
-
-N = TypeVar("N", bytes, int)
 
 DEADLINE_BITS: Final = 60
 """The width of a stored deadline. Python would take 16 more bytes for a larger integer."""
@@ -22,7 +20,7 @@ DATABASE_SHIFT: Final = 56
 _CHUNK_ENTRIES_MAX: Final = 1_024
 
 
-class DeadlineIndex(Generic[N]):
+class DeadlineIndex[N: (bytes, int)]:
     """A map from names to deadlines, sorted by (deadline, name) so that the order is the same on every replica.
 
     `digest` is the sum of the items' hashes, each salted with `tag`. `counts` has the number of deadlines in each Redis

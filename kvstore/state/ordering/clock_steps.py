@@ -56,7 +56,7 @@ class ClockSteps:
         return [self.ages_from_ms, self.back]
 
     @classmethod
-    def from_row(cls, row: Any) -> "ClockSteps":
+    def from_row(cls, row: Any) -> ClockSteps:
         """The inverse of `row`. Raises ValueError or TypeError for anything else."""
         ages_from_ms, steps = row
         back = [(revision, ms) for revision, ms in steps]

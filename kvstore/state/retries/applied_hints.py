@@ -104,7 +104,7 @@ class _ResultRuns:
         for column in (self.starts, self.counts, self.statuses, self.revisions):
             del column[:count]
 
-    def copy(self) -> "_ResultRuns":
+    def copy(self) -> _ResultRuns:
         copied = _ResultRuns()
         copied.starts = self.starts.copy()
         copied.counts = self.counts.copy()
@@ -292,7 +292,7 @@ class AppliedHints:
 
     # -- snapshots
 
-    def copy(self) -> "AppliedHints":
+    def copy(self) -> AppliedHints:
         """An independent copy."""
         copied = AppliedHints()
         for name, node in self._nodes.items():

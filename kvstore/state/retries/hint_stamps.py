@@ -117,7 +117,7 @@ class HintStamps:
 
     # -- snapshots
 
-    def copy(self) -> "HintStamps":
+    def copy(self) -> HintStamps:
         """A copy for a snapshot. It has only what `row` needs."""
         copied = HintStamps()
         copied._by_name = self._by_name.copy()

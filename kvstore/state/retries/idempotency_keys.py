@@ -191,7 +191,7 @@ class IdempotencyKeys:
 
     # -- snapshots
 
-    def copy(self) -> "IdempotencyKeys":
+    def copy(self) -> IdempotencyKeys:
         """A copy for a snapshot."""
         copied = IdempotencyKeys()
         copied._results = self._results.copy()

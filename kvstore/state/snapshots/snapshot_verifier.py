@@ -20,14 +20,14 @@ from kvstore.model.commands import NO_LEASE
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.state.base.databases import DatabaseSizes
 from kvstore.state.base.digest import DIGEST_MASK
-from kvstore.state.base.keyspace import Keyspace, V
+from kvstore.state.base.keyspace import Keyspace
 from kvstore.state.base.records import METADATA_MOD_REVISION, TOMBSTONE_REVISION, PackedRecord, RawTombstone, metadata
 from kvstore.state.contents import Contents
 from kvstore.state.datatypes.collection_store import Collections
 from kvstore.state.datatypes.collection_types import TYPES, Collection, List
 from kvstore.state.datatypes.stream_store import Streams
 from kvstore.state.datatypes.stream_types import Group, Stream
-from kvstore.state.lifetimes.deadline_index import DeadlineIndex, N
+from kvstore.state.lifetimes.deadline_index import DeadlineIndex
 from kvstore.state.lifetimes.expiry_deadlines import Deadlines
 from kvstore.state.lifetimes.leases import Leases
 from kvstore.state.ordering.history import History
@@ -100,7 +100,7 @@ class SnapshotVerifier(SnapshotLoader):
         self._history.count += 1
 
 
-class _KeySummary(Keyspace[V]):
+class _KeySummary[V](Keyspace[V]):
     """Keeps a 64-bit hash and the revision of each key. `get` returns a placeholder with that revision.
 
     Keys arrive in ascending order. So they are stored in blocks, and the first key of each block serves as an index.
@@ -135,7 +135,7 @@ class _KeySummary(Keyspace[V]):
         return key
 
 
-def _find_key(
+def _find_key[V](
     first_keys: list[bytes], blocks: list[bytearray], placeholder: Callable[[int], V], key: bytes
 ) -> V | None:
     """The `get` of a `_KeySummary`: search the only block that can hold `key` for its hash."""
@@ -199,7 +199,7 @@ class _IdempotencyKeySummary(IdempotencyKeys):
         pass
 
 
-class _DeadlineSummary(DeadlineIndex[N]):
+class _DeadlineSummary[N: (bytes, int)](DeadlineIndex[N]):
     """Keeps the count and the digest that the empty `index` would reach."""
 
     def __init__(self, index: DeadlineIndex[N]) -> None:

@@ -41,7 +41,7 @@ class _Stream:
     address = ""
     certificate = None
 
-    def __init__(self, connection: "Connection", request: RequestReceived) -> None:
+    def __init__(self, connection: Connection, request: RequestReceived) -> None:
         fields = dict(request.headers)
         self.timeout = fields.pop(b"grpc-timeout", b"")
         self.headers = _shared_headers(tuple(fields.items()))

@@ -23,7 +23,7 @@ class Sample(NamedTuple):
     cpu_us: float
 
     @classmethod
-    def from_usage(cls, operations: float, usage: Usage) -> "Sample":
+    def from_usage(cls, operations: float, usage: Usage) -> Sample:
         return cls(operations / usage.seconds, 1e6 * usage.servers_s / operations)
 
 

@@ -8,11 +8,9 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from kvfleet.process.shim import descendants
-
-T = TypeVar("T")
 
 CORES = os.cpu_count() or 1
 
@@ -85,7 +83,7 @@ class Meter:
         return Usage(seconds, sum(each_s))
 
 
-def wait_for(description: str, poll: Callable[[], T | None], seconds: float = _READY_S_MAX) -> T:
+def wait_for[T](description: str, poll: Callable[[], T | None], seconds: float = _READY_S_MAX) -> T:
     """The first result of `poll` that is not None. Raises NotAvailable after `seconds`."""
     deadline = time.monotonic() + seconds
     while (result := poll()) is None:

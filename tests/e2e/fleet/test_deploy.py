@@ -68,7 +68,7 @@ class DeployHost:
         (directory / "quick.toml").write_text(QUICK_STRATEGY)
         self.agent = self.start()
 
-    def start(self, config: str = "agent.toml") -> "subprocess.Popen[bytes]":
+    def start(self, config: str = "agent.toml") -> subprocess.Popen[bytes]:
         with (self.directory / "log").open("ab") as log:
             command = [sys.executable, "-m", "kvcli", "agent", "--config", config]
             return subprocess.Popen(command, cwd=self.directory, env=self.env, stderr=log)

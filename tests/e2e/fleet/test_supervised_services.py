@@ -43,7 +43,7 @@ class AgentHost:
     def command(self, *options: str) -> list[str]:
         return [sys.executable, "-m", "kvcli", "agent", "--config", "agent.toml", "--data-dir", "data", *options]
 
-    def start(self) -> "subprocess.Popen[bytes]":
+    def start(self) -> subprocess.Popen[bytes]:
         with self.log.open("ab") as log:
             return subprocess.Popen(self.command(), cwd=self.directory, env=self.env, stderr=log)
 

@@ -68,7 +68,7 @@ class TutorialEnvironment:
         assert done.returncode == code
         return done.stdout
 
-    def start(self, name: str, *words: object, user: str | None = None) -> "subprocess.Popen[bytes]":
+    def start(self, name: str, *words: object, user: str | None = None) -> subprocess.Popen[bytes]:
         with (self.directory / f"{name}.log").open("wb") as log:
             process = subprocess.Popen(
                 [*map(str, words)], cwd=self.directory, env=self.env, stdout=log, stderr=log, user=user
@@ -96,7 +96,7 @@ class TutorialEnvironment:
     def sql(self, statement: str) -> None:
         self.shell(f'{POSTGRES}/psql -h "$PWD/postgres" -p {self.database} -U postgres -c "{statement}"\n')
 
-    def start_agent(self, number: int) -> "subprocess.Popen[bytes]":
+    def start_agent(self, number: int) -> subprocess.Popen[bytes]:
         name = f"web-{number}"
         text = self._agent_file if number == 1 else self._agent_file.partition("listen_proxy")[0]
         overrides = f'name = "{name}"\ndata_dir = "{name}"\nlisten = "127.0.0.1:{self._listeners[number - 1]}"\n'
@@ -104,7 +104,7 @@ class TutorialEnvironment:
         self._stack.callback(self.shell, f"kv agent --config {name}.toml --stop\n")
         return self.start(name, sys.executable, "-m", "kvcli", "agent", "--config", f"{name}.toml")
 
-    def cut_power(self, agent: "subprocess.Popen[bytes]") -> None:
+    def cut_power(self, agent: subprocess.Popen[bytes]) -> None:
         """Kills an agent with every process below it."""
         for pid in shim.descendants(agent.pid):
             with suppress(ProcessLookupError):

@@ -27,7 +27,7 @@ EXPECTED_OUTPUTS = {
 def test_the_examples_run(steady_cluster: ClusterFactory) -> None:
     endpoints = ",".join(steady_cluster(3).topology.endpoints)
 
-    def run(example: Path) -> "subprocess.CompletedProcess[str]":
+    def run(example: Path) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             [sys.executable, example],
             env={**os.environ, "PYTHONPATH": SOURCES, "KV_ENDPOINTS": endpoints},

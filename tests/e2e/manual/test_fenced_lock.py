@@ -58,7 +58,7 @@ def contend(endpoints: list[str], goal: int, every: int, faults: int, timeout_s:
     counts = {"killed": 0, "paused": 0}
     rng = random.Random(11)
 
-    def start() -> "subprocess.Popen[bytes]":
+    def start() -> subprocess.Popen[bytes]:
         return subprocess.Popen(program, env={**os.environ, "PYTHONPATH": SOURCES}, stdout=subprocess.DEVNULL)
 
     running = [start() for _ in range(CONTENDERS)]
@@ -89,7 +89,7 @@ def contend(endpoints: list[str], goal: int, every: int, faults: int, timeout_s:
     return counts
 
 
-def wait_for_count(client: Client, count: int, running: "list[subprocess.Popen[bytes]]") -> None:
+def wait_for_count(client: Client, count: int, running: list[subprocess.Popen[bytes]]) -> None:
     while int(client.get_value(b"counter") or b"0") < count:
         assert {each.poll() for each in running} <= {None, 0}  # 0: the goal was reached meanwhile
         time.sleep(0.02)

@@ -64,7 +64,6 @@ def by_key(records):
 
 def unpack_into(topology: Topology, archive_path) -> None:
     with tarfile.open(archive_path) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11 has it only from 3.11.4 on
         archive.extractall(topology.directory / "stored")
     for name in topology.names:
         topology.home(name).mkdir(exist_ok=True)

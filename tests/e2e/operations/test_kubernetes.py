@@ -53,7 +53,7 @@ def write_fails(api: Api) -> bool:
     """Send a write, and return whether the API server answers with 5xx or closes the connection."""
     try:
         status, _ = api.request("POST", f"{CONFIG_MAPS}?timeout=4s", {"metadata": {"generateName": "no-"}})
-    except (RemoteDisconnected, IncompleteRead):  # it aborts a response that it is writing when the timeout expires
+    except RemoteDisconnected, IncompleteRead:  # it aborts a response that it is writing when the timeout expires
         return True
     return status >= 500
 

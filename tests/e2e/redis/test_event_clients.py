@@ -97,7 +97,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def test_faststream_loses_nothing_when_a_worker_and_a_node_die(extras_python: Path, cluster: Cluster) -> None:
     urls = [f"redis://{cluster.topology.node(name).redis}" for name in ("n1", "n2", "n3")]
 
-    def start(program: str, *arguments: object) -> "subprocess.Popen[str]":
+    def start(program: str, *arguments: object) -> subprocess.Popen[str]:
         command = [extras_python, "-c", program, *map(str, arguments)]
         return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 

@@ -160,7 +160,7 @@ class Writer:
                 self._connection = await Connection.open(self._node.http_port)
             target = f"/v1/kv/{self._key.decode()}?timeout_ms={int(DEADLINE_S * 1000)}"
             response = await self._connection.request("PUT", target, value)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             self._disconnect()
             return False
 

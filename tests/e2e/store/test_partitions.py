@@ -56,7 +56,7 @@ async def read_after_healing(endpoint: str, key: bytes) -> bytes | None:
         while True:
             try:
                 return await client.get_value(key)
-            except (NoQuorum, NoLeader):
+            except NoQuorum, NoLeader:
                 assert time.monotonic() < deadline
                 await asyncio.sleep(0.02)
 

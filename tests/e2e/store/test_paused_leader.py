@@ -110,7 +110,7 @@ async def read_response(read: Connection) -> bytes | int | None:
     try:
         async with asyncio.timeout(RESPONSE_S_MAX):
             reply = await read.read_response()
-    except (OSError, EOFError, TimeoutError):
+    except OSError, EOFError, TimeoutError:
         return None
     finally:
         read.close()
@@ -124,6 +124,6 @@ async def put_until_acknowledged(client: AsyncClient, value: bytes) -> None:
         try:
             await client.put(KEY, value)
             return
-        except (KvError, LocalError):
+        except KvError, LocalError:
             assert time.monotonic() < deadline
             await asyncio.sleep(0.02)

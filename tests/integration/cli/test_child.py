@@ -58,7 +58,7 @@ async def test_command_started_during_shutdown_does_not_outlive_the_parent(
 ) -> None:
     popen = subprocess.Popen
 
-    def popen_then_terminate(*arguments: Any, **options: Any) -> "subprocess.Popen[bytes]":
+    def popen_then_terminate(*arguments: Any, **options: Any) -> subprocess.Popen[bytes]:
         child = popen(*arguments, **options)
         os.kill(os.getpid(), signal.SIGTERM)  # the child runs, but the parent has no handle on it yet
         return child
@@ -132,7 +132,7 @@ async def test_losing_the_lock_ends_the_command_and_its_descendants(
     script = f"trap '' TERM; sleep 600 & echo $! > {pid}; wait"  # both processes ignore SIGTERM
     popen = subprocess.Popen
 
-    def popen_and_wait_for_descendant(*arguments: Any, **options: Any) -> "subprocess.Popen[bytes]":
+    def popen_and_wait_for_descendant(*arguments: Any, **options: Any) -> subprocess.Popen[bytes]:
         """The lock is lost from the start, so the signal could otherwise arrive before the shell has set its trap."""
         child = popen(*arguments, **options)
         wait_for(lambda: pid.exists() and pid.read_text())

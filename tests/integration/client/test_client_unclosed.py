@@ -32,7 +32,7 @@ asyncio.run(main())
 """
 
 
-def run_program(http_server: ThreadedHttpServer, text: str) -> "subprocess.CompletedProcess[str]":
+def run_program(http_server: ThreadedHttpServer, text: str) -> subprocess.CompletedProcess[str]:
     """Runs a user's program, prefixed with the imports of the clients."""
     return subprocess.run(
         [sys.executable, "-c", "import asyncio, os, sys\nfrom kvstore.client import AsyncClient, Client\n" + text],
@@ -150,6 +150,6 @@ NOT_STARTED_MESSAGE = "The mirror is not started in this process. Use 'await' or
 def test_forked_child_reconnects_without_affecting_its_parent(
     http_server: ThreadedHttpServer, text: str, refusals: str
 ) -> None:
-    # Python 3.12 and later warn of any fork in a process with threads.
+    # Python warns of any fork in a process with threads.
     done = run_program(http_server, "import warnings; warnings.filterwarnings('ignore', '.*use of fork')\n" + text)
     assert (done.returncode, done.stdout, done.stderr) == (0, refusals + "wrote 1 v\nb'w' 2 0\n", "")

@@ -23,7 +23,7 @@ async def test_truncated_response_is_a_failure_unless_its_instance_was_killed(ki
             if not has_broken_off and kill == "during":
                 requests.kill(instance.pid)
             has_broken_off = True
-        except (asyncio.IncompleteReadError, ConnectionError):  # the clients have stopped
+        except asyncio.IncompleteReadError, ConnectionError:  # the clients have stopped
             pass
         finally:
             writer.close()

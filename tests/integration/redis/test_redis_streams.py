@@ -70,7 +70,7 @@ class JsonConnection(RedisConnection):
     """A connection whose replies are converted to JSON types."""
 
     @classmethod
-    async def open(cls, port: int) -> "JsonConnection":
+    async def open(cls, port: int) -> JsonConnection:
         return cls(*await asyncio.open_connection("127.0.0.1", port))
 
     async def read(self) -> Any:

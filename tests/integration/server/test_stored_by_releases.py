@@ -162,7 +162,6 @@ def unpack(stored: Path, tmp_path: Path) -> Path:
     """Unpacks the archive `stored`, and returns the folder with its data directories."""
     home = tmp_path / "nodes"
     with tarfile.open(f"{stored}.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11 has it only from 3.11.4 on
         archive.extractall(home)
     return home
 

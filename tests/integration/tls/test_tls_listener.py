@@ -73,12 +73,12 @@ async def is_served(protocol: str, address: tuple[str, int], context: ssl.SSLCon
     """Whether a client with `context` is served, within one connection."""
     try:
         reader, writer = await asyncio.open_connection(*address, ssl=context)
-    except (OSError, ssl.SSLError):
+    except OSError, ssl.SSLError:
         return False
     try:
         writer.write(PING[protocol])
         return PONG[protocol] in await reader.read(4_096)
-    except (OSError, ssl.SSLError):
+    except OSError, ssl.SSLError:
         return False
     finally:
         writer.transport.abort()

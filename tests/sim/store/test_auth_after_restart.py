@@ -47,7 +47,7 @@ def verdict_of(authenticator):
         return "anonymous"
     try:
         authenticator.caller(None, CERTIFICATE)
-    except (Unauthenticated, NodeOutdated):  # a node that is alone makes its refusal retryable
+    except Unauthenticated, NodeOutdated:  # a node that is alone makes its refusal retryable
         return "refused"
     except Unavailable:
         return "unavailable"

@@ -57,7 +57,7 @@ def first_results(cluster, request, names=None):
         while True:
             try:
                 return await cluster.call(name, request)
-            except (Unavailable, Overloaded, DeadlineExceeded):
+            except Unavailable, Overloaded, DeadlineExceeded:
                 await asyncio.sleep(0.002)
 
     async def everywhere():

@@ -237,7 +237,7 @@ def test_each_odd_value_in_each_field(level, part):
 def test_bitop_of_two_values_is_not_the_value_of_a_request(combine):
     values = set(map(unique_value, range(100)))
     assert len(values) == 100
-    assert values.isdisjoint(bytes(map(combine, *pair)) for pair in combinations(values, 2))
+    assert values.isdisjoint(bytes(map(combine, *pair, strict=False)) for pair in combinations(values, 2))
 
 
 def test_workload_does_not_take_a_backup_in_progress_for_a_pending_write(monkeypatch):

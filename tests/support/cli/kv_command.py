@@ -43,7 +43,7 @@ class Kv:
     def json(self, *arguments: str, stdin: str = "", code: int = 0) -> Any:
         return json.loads(self(*arguments, "-o", "json", stdin=stdin, code=code))
 
-    def start(self, *arguments: str, stdin: int | None = None) -> "subprocess.Popen[str]":
+    def start(self, *arguments: str, stdin: int | None = None) -> subprocess.Popen[str]:
         return subprocess.Popen(
             [sys.executable, "-m", "kvcli", *arguments],
             env=self._env,

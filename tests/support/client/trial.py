@@ -6,11 +6,9 @@ import random
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from kvstore.client import AsyncClient
-
-T = TypeVar("T")
 
 PASSWORD: Final = "a password for tests"
 ROOT: Final = {"user": "root", "password": PASSWORD}
@@ -28,7 +26,7 @@ class Activity(NamedTuple):
     and knows only the node that does not fail if `one_endpoint`.
     """
 
-    work: Callable[["Trial"], Awaitable[None]]
+    work: Callable[[Trial], Awaitable[None]]
     options: dict[str, Any]
     admin: bool
     one_endpoint: bool
@@ -111,7 +109,7 @@ class Trial:
             await self.at(moment_s)
             yield next(count)
 
-    async def call(self, call: Awaitable[T], extra_s: float = 0.0) -> T:
+    async def call[T](self, call: Awaitable[T], extra_s: float = 0.0) -> T:
         """The result of `call`, which must return or raise within the client's timeout plus `extra_s`."""
         started = self.now()
         try:

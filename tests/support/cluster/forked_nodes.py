@@ -48,7 +48,7 @@ class ForkServerPool:
         self._round_robin = itertools.cycle(self._servers)
         self._startup_variables = startup_variables(environment())
 
-    def Popen(self, command: Sequence[str], **options: Any) -> "ForkedProcess | subprocess.Popen[bytes]":  # noqa: N802
+    def Popen(self, command: Sequence[str], **options: Any) -> ForkedProcess | subprocess.Popen[bytes]:  # noqa: N802
         is_module = command[:2] == [sys.executable, "-m"] and command[2] != NEVER_FORKED
         if not is_module or startup_variables(options["env"]) != self._startup_variables:
             return subprocess.Popen(command, **options)

@@ -83,7 +83,7 @@ class _Writer:
                 await self._client.put(key, value, level=level)
         except NotFound:
             return True
-        except (KvError, LocalError):
+        except KvError, LocalError:
             return False
         return True
 

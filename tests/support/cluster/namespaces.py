@@ -68,7 +68,7 @@ def _unshare_command() -> list[str]:
 class Process:
     """A process on a host. Its output goes to a file on that host's disk."""
 
-    def __init__(self, host: "Host", name: str, child: "subprocess.Popen[bytes]") -> None:
+    def __init__(self, host: Host, name: str, child: subprocess.Popen[bytes]) -> None:
         self._host = host
         self._name = name
         self._child = child
@@ -92,7 +92,7 @@ class Process:
 class Host:
     """A simulated host. `directory` is its disk, mounted at DISK; it survives `power_off`."""
 
-    def __init__(self, network: "Network", name: str, address: str, directory: Path) -> None:
+    def __init__(self, network: Network, name: str, address: str, directory: Path) -> None:
         self.name = name
         self.address = address
         self.directory = directory

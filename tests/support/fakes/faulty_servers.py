@@ -71,7 +71,7 @@ async def flaky_proxy(endpoint: str, rng: random.Random, fault_rate: float) -> A
                 await writer.drain()
                 if fault:
                     return
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             return
         finally:
             upstream.close()

@@ -161,7 +161,7 @@ def steady_requests(host: ProxiedHost, name: str, path: str, per_s: float) -> It
                     connection.request("GET", path, headers={"Host": f"{name}.example"})
                     response = connection.getresponse()
                     results.append((time.monotonic(), response.status, json.loads(response.read())["id"]))
-                except (OSError, ValueError, http.client.HTTPException):
+                except OSError, ValueError, http.client.HTTPException:
                     results.append((time.monotonic(), 0, ""))
 
     threads = [threading.Thread(target=send, args=(time.monotonic() + n / per_s,)) for n in range(senders)]

@@ -93,7 +93,7 @@ def write_run(directory: Path, kind: str = "passing", *, seed: int = 7, rate: fl
 
 
 @functools.cache
-def _build_history(seed: int, kind: str, rate: float) -> "_HistoryBuilder":
+def _build_history(seed: int, kind: str, rate: float) -> _HistoryBuilder:
     return _HistoryBuilder(seed, kind, rate)
 
 

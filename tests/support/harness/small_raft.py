@@ -50,7 +50,7 @@ class LeaderState(NamedTuple):
 class Node:
     """One member. Its durable state is `log` up to `synced`, `term`, `voted_for` and `synced_commit`."""
 
-    def __init__(self, name: str, cluster: "Cluster") -> None:
+    def __init__(self, name: str, cluster: Cluster) -> None:
         self.name = name
         self.cluster = cluster
         self.log: list[Entry] = []
@@ -134,7 +134,7 @@ class Node:
     def last_term_and_index(self) -> tuple[int, int]:
         return (self.log[-1].term if self.log else 0, len(self.log))
 
-    def on_vote_request(self, candidate: "Node", term: int, last: tuple[int, int]) -> None:
+    def on_vote_request(self, candidate: Node, term: int, last: tuple[int, int]) -> None:
         self.see_term(term)
         granted = term == self.term and self.voted_for in (None, candidate.name) and last >= self.last_term_and_index()
         if granted:
@@ -146,7 +146,7 @@ class Node:
         own_term = self.term
         self.send(candidate, lambda: candidate.on_vote(self, own_term, granted))
 
-    def on_vote(self, voter: "Node", term: int, granted: bool) -> None:
+    def on_vote(self, voter: Node, term: int, granted: bool) -> None:
         self.see_term(term)
         if granted and self.role == "candidate" and term == self.term:
             self.votes.add(voter.name)
@@ -240,7 +240,7 @@ class Node:
         for other in self.others():
             self.append_to(other, self.common_prefix_length(other), leader_state)
 
-    def common_prefix_length(self, other: "Node") -> int:
+    def common_prefix_length(self, other: Node) -> int:
         """The number of log entries that the peer has in common with this node.
 
         In real Raft, the leader finds it by probing.
@@ -255,7 +255,7 @@ class Node:
                 high = middle - 1
         return low
 
-    def append_to(self, other: "Node", prev: int, leader_state: LeaderState) -> None:
+    def append_to(self, other: Node, prev: int, leader_state: LeaderState) -> None:
         term = self.term
         entries = self.log[prev : prev + self.cluster.rng.choice(BATCH_SIZES)]
         before = self.log[prev - 1] if prev > 0 else None
@@ -263,7 +263,7 @@ class Node:
 
     def on_append(
         self,
-        leader: "Node",
+        leader: Node,
         term: int,
         prev: int,
         before: Entry | None,
@@ -304,17 +304,17 @@ class Node:
             wait_ms, lambda: self.on_append_synced(leader, term, length, leader_state.commit, leader_state.round)
         )
 
-    def on_append_synced(self, leader: "Node", term: int, length: int, commit: int, round_number: int) -> None:
+    def on_append_synced(self, leader: Node, term: int, length: int, commit: int, round_number: int) -> None:
         if term == self.term:
             self.synced = max(self.synced, length)
             self.synced_commit = max(self.synced_commit, min(commit, length))
             self.reply_to_append(leader, term, length, round_number)
 
-    def reply_to_append(self, leader: "Node", term: int, length: int, round_number: int) -> None:
+    def reply_to_append(self, leader: Node, term: int, length: int, round_number: int) -> None:
         covered = min(self.synced_commit, self.applied)
         self.send(leader, lambda: leader.on_appended(self, term, length, round_number, covered))
 
-    def on_appended(self, follower: "Node", term: int, length: int, round_number: int, covered: int) -> None:
+    def on_appended(self, follower: Node, term: int, length: int, round_number: int, covered: int) -> None:
         if self.role != "leader" or term != self.term:
             return
 
@@ -437,10 +437,10 @@ class Node:
             value, revision, version = self.state.records.get(key, (None, None, None))
             respond("ok", revision, version, value)
 
-    def others(self) -> list["Node"]:
+    def others(self) -> list[Node]:
         return [node for node in self.cluster.nodes if node is not self]
 
-    def send(self, to: "Node", action: Callable[[], None]) -> None:
+    def send(self, to: Node, action: Callable[[], None]) -> None:
         """Send a message. It is sometimes delayed, and is lost if the link is cut or the receiver is down on
         arrival."""
 

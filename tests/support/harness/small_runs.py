@@ -181,7 +181,7 @@ class Client:
 
 
 class _Attempt:
-    def __init__(self, waiting: "_PendingOperation", first: bool) -> None:
+    def __init__(self, waiting: _PendingOperation, first: bool) -> None:
         self.waiting = waiting
         self.first = first
 

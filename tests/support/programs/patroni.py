@@ -26,7 +26,7 @@ PASSWORD = "of the database"
 class Server:
     """One PostgreSQL with its Patroni."""
 
-    def __init__(self, cluster: "PatroniCluster", name: str) -> None:
+    def __init__(self, cluster: PatroniCluster, name: str) -> None:
         self.name = name
         self.port, self.rest = free_ports(2)
         self._cluster = cluster

@@ -55,7 +55,6 @@ class Pki:
     ) -> ssl.SSLContext:
         """A standard library client context that trusts this CA and presents `certificate`."""
         context = ssl.create_default_context(cafile=str(self.ca))
-        context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
         if certificate is not None:
             context.load_cert_chain(*map(str, certificate))
         if version_max == "1.2":

@@ -142,7 +142,7 @@ class JournalCrashMachine(RuleBasedStateMachine):
                 self.model.compact(self.model.journal.commit_index, keep_bytes=0)
             else:
                 self.model.reset(self.model.log.last + 3, self.model.log.entries[-1][2], members("n9"))
-        except (PowerLoss, StorageFull):
+        except PowerLoss, StorageFull:
             pass
 
         self._restart(randomly.randrange)

@@ -40,7 +40,7 @@ class LabNode:
     as a learner.
     """
 
-    def __init__(self, lab: "Lab", name: str, disk: SimDisk, *, joins: bool = False) -> None:
+    def __init__(self, lab: Lab, name: str, disk: SimDisk, *, joins: bool = False) -> None:
         self.lab = lab
         self.name = name
         self.disk = disk

@@ -175,7 +175,7 @@ class RawPeer:
         self._decoder = framing.FrameDecoder()
 
     @classmethod
-    async def dial(cls, address: tuple[str, int]) -> "RawPeer":
+    async def dial(cls, address: tuple[str, int]) -> RawPeer:
         return cls(*await asyncio.open_connection(*address))
 
     def send_hello(

@@ -7,7 +7,6 @@ import os
 import re
 import subprocess
 import sys
-from typing import TypeVar
 
 import click
 import pytest
@@ -256,10 +255,7 @@ def test_every_listed_mutating_command_exists() -> None:
     assert {path for path, _, _ in reference.walk()} >= CHANGES
 
 
-E = TypeVar("E", errors.KvError, errors.LocalError)
-
-
-def as_write_error(error: E) -> E:
+def as_write_error[E: (errors.KvError, errors.LocalError)](error: E) -> E:
     """`error` as a writing command raises it."""
     with pytest.raises(type(error)), idempotent("order-66"):
         raise error

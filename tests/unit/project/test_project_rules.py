@@ -30,7 +30,7 @@ def _project_files() -> list[Path]:
     """The tracked files. Without git (an unpacked archive), all files outside hidden folders."""
     try:
         names = _git("ls-files", "-z").split("\0")
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return [
             p for p in ROOT.rglob("*") if p.is_file() and not any(x.startswith(".") for x in p.relative_to(ROOT).parts)
         ]

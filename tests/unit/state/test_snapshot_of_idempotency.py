@@ -398,7 +398,7 @@ def check_damaged(frames: list[bytes]) -> None:
     """
     try:
         machine = load(frames)
-    except (CorruptSnapshot, UnknownFeatureLevel):
+    except CorruptSnapshot, UnknownFeatureLevel:
         return
 
     # The loaded machine round-trips, and the keys' contents are unchanged.

@@ -45,12 +45,12 @@ class History:
         self.generations = list(self._by_id.values())
 
     @classmethod
-    def starting_with(cls, entries: Entries, time_s: float) -> "History":
+    def starting_with(cls, entries: Entries, time_s: float) -> History:
         """A history of one generation."""
         return cls([Generation(time_s, dict(entries), is_initial=True)])
 
     @classmethod
-    def decode(cls, text: str) -> "History":
+    def decode(cls, text: str) -> History:
         """The inverse of `encode`. Raises ValueError."""
         match json.loads(text):
             case {"format": int(number)} if number > FORMAT:
@@ -66,16 +66,16 @@ class History:
     def __len__(self) -> int:
         return len(self.generations)
 
-    def __or__(self, other: "History") -> "History":
+    def __or__(self, other: History) -> History:
         return History([*self.generations, *other.generations])
 
-    def __and__(self, other: "History") -> "History":
+    def __and__(self, other: History) -> History:
         return History(generation for generation in self.generations if generation.id in other._by_id)
 
-    def __sub__(self, other: "History") -> "History":
+    def __sub__(self, other: History) -> History:
         return History(generation for generation in self.generations if generation.id not in other._by_id)
 
-    def restricted_to(self, names: Container[str]) -> "History":
+    def restricted_to(self, names: Container[str]) -> History:
         """Only the changes of these entries, without an initial generation."""
         generations = []
         for generation in self.generations:
@@ -84,7 +84,7 @@ class History:
                 generations.append(Generation(generation.time_s, changes))
         return History(generations)
 
-    def contains(self, other: "History") -> bool:
+    def contains(self, other: History) -> bool:
         """Whether it has every generation of `other`."""
         return self._by_id.keys() >= other._by_id.keys()
 
@@ -92,11 +92,11 @@ class History:
         """Like `contains`, for a history of which only the current generation is known. A merge can raise numbers."""
         return generation_id in list(self._by_id)[number - 1 :]
 
-    def is_related(self, other: "History") -> bool:
+    def is_related(self, other: History) -> bool:
         """Whether both are about the same cluster, or about clusters that restores have made of it."""
         return not set(self.values_of(CLUSTER)).isdisjoint(other.values_of(CLUSTER))
 
-    def up_to(self, number: int) -> "History":
+    def up_to(self, number: int) -> History:
         """The first `number` generations."""
         return History(self.generations[:number])
 
@@ -120,7 +120,7 @@ class History:
         """The names of the entries that any generation has removed."""
         return {name for generation in self.generations for name, value in generation.changes.items() if value is None}
 
-    def extended_to(self, entries: Entries) -> "History":
+    def extended_to(self, entries: Entries) -> History:
         """This history, with one more generation if `entries` are not its current plan."""
         if not self:
             return self.starting_with(entries, time.time())

@@ -37,7 +37,7 @@ class ComponentFault(NamedTuple):
         separator = ">" if self.kind == ONE_WAY else "-"
         return f"{separator.join(map(node_label, self.nodes))} {self.kind}"
 
-    def renumbered(self, numbers: Sequence[int]) -> "ComponentFault":
+    def renumbered(self, numbers: Sequence[int]) -> ComponentFault:
         """The same fault, with node `numbers[i]` in the place of node i."""
         nodes = [numbers[node] for node in self.nodes]
         return ComponentFault(tuple(nodes if self.kind == ONE_WAY else sorted(nodes)), self.kind)

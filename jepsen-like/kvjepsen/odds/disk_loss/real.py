@@ -22,7 +22,7 @@ _RECOVERY_S_MAX: Final = 120.0
 
 async def run_on_real_cluster(
     losses: Sequence[DiskLoss], progress: Callable[[str], None], mutant: str | None
-) -> AsyncGenerator[Result, None]:
+) -> AsyncGenerator[Result]:
     """Yield the result of each of `losses`, which have the same size and encryption. Raises SetupFailed."""
     with tempfile.TemporaryDirectory(prefix="kv-odds-disks-") as folder:
         originals = Path(folder)

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import combinations
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from kvcluster.supervisor import NotReady
 from kvjepsen.odds.over_time import RestartableCluster
@@ -19,8 +19,6 @@ from kvjepsen.odds.trials.waits import HEALTHY_S_MAX, POLL_S, REGISTRATION_S, wa
 _UNCOMMITTED_WRITES: Final = 12
 _UNCOMMITTED_TIMEOUT_S: Final = 0.01
 _WRITE_TIMEOUT_S: Final = 5.0
-
-_T = TypeVar("_T")
 
 
 class DiskLoss(NamedTuple):
@@ -138,7 +136,7 @@ async def _put(cluster: TrialCluster, name: str, key: str, level: str) -> None:
     await _retry(put_once)
 
 
-async def _retry(request: Callable[[], Awaitable[_T]]) -> _T:
+async def _retry[T](request: Callable[[], Awaitable[T]]) -> T:
     loop = asyncio.get_running_loop()
     until = loop.time() + HEALTHY_S_MAX
     while True:

@@ -2,14 +2,12 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from kvcluster.supervisor import NotReady
 from kvjepsen.odds.plan import Trial
 from kvjepsen.odds.trials.interface import NoResponse, TrialCluster
 from kvjepsen.run.setup import SetupFailed
-
-_T = TypeVar("_T")
 
 HEALTHY_S_MAX: Final = 30.0
 POLL_S: Final = 0.02
@@ -50,7 +48,7 @@ async def place_leader(cluster: TrialCluster, trial: Trial) -> str:
     return leader
 
 
-async def read_with_retries(cluster: TrialCluster, key: str, read: Callable[[str], Awaitable[_T]]) -> _T:
+async def read_with_retries[T](cluster: TrialCluster, key: str, read: Callable[[str], Awaitable[T]]) -> T:
     """Call `read` with the name of one node after another, until one responds. `key` is for the error message."""
     until = asyncio.get_running_loop().time() + HEALTHY_S_MAX
     while True:

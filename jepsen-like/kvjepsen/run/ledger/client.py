@@ -4,17 +4,17 @@ import functools
 import inspect
 import time
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, ParamSpec, cast
+from typing import Any, cast
 
 from kvjepsen.run.ledger.writes import Attempt, Ledger
 from kvstore.client import AsyncClient, BatchOp, BatchResult, Duration, Get, Put, WriteResult
 from kvstore.client.data import as_bytes
 from kvstore.errors import CannotConnect, KvError, LocalError
 
-P = ParamSpec("P")
 
-
-def _with_ledger(write: Callable[P, Coroutine[Any, Any, WriteResult]]) -> Callable[P, Coroutine[Any, Any, WriteResult]]:
+def _with_ledger[**P](
+    write: Callable[P, Coroutine[Any, Any, WriteResult]],
+) -> Callable[P, Coroutine[Any, Any, WriteResult]]:
     """Wrap a write method of AsyncClient so that it updates the ledger. A delete has no value."""
     signature = inspect.signature(write)
 

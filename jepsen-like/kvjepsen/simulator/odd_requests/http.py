@@ -63,7 +63,7 @@ class HttpRequest(NamedTuple):
         """Whether its route has this parameter or header."""
         return any(parameter["name"] == name for parameter in _OPERATIONS.get(self.route, {}).get("parameters", ()))
 
-    def with_parameter(self, name: str, value: object) -> "HttpRequest":
+    def with_parameter(self, name: str, value: object) -> HttpRequest:
         """A copy with this query parameter added or replaced."""
         path, _, query = self.target.partition("?")
         others = [pair for pair in query.split("&") if pair and not pair.startswith(f"{name}=")]

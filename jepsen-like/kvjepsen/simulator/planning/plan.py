@@ -223,11 +223,11 @@ class Schedule(NamedTuple):
         """Whether a fault of one of `kinds` is planned for a fixed time."""
         return any(fault.kind in kinds for fault in self.faults)
 
-    def with_faults(self, faults: Iterable[PlannedFault]) -> "Schedule":
+    def with_faults(self, faults: Iterable[PlannedFault]) -> Schedule:
         """This plan with further faults."""
         return self._replace(faults=tuple(sorted((*self.faults, *faults))))
 
-    def excluding(self, excuse: Excuse) -> "Schedule":
+    def excluding(self, excuse: Excuse) -> Schedule:
         """This plan with a further exclusion."""
         return self._replace(exclusions=(*self.exclusions, excuse))
 

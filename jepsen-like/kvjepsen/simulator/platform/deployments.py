@@ -223,7 +223,7 @@ class _Run:
         client: AsyncClient = self.hosts.clients[host]
         try:
             return self.hosts.run_on(host, lambda _: work(Deployments(client)))
-        except (KvError, LocalError):
+        except KvError, LocalError:
             return None
 
     def _deploy(self, name: str, kind: str) -> None:

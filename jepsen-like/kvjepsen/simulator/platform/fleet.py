@@ -359,7 +359,7 @@ class _Run:
         try:
             # A change that returns None removes the instance.
             self._hosts.run_on(other_host, lambda _: edit_instance(client, instance.host, name, change=lambda _: None))
-        except (KvError, LocalError):
+        except KvError, LocalError:
             self._unknown_deregistrations.add(name)
         instance.deregistered = True  # even if the outcome is unknown, agents may drop it from now on
 

@@ -48,7 +48,7 @@ _PORT_RULE: Final = re.compile(r"tcp dport \{ ([\d, ]+) \} (?:ip saddr (\S+)/32 
 class _LoadedMachine(Machine):
     """A machine that has a firewall, or runs HAProxy."""
 
-    def __init__(self, hosts: "LoadedHosts", host: str, directory: Path, rng: random.Random) -> None:
+    def __init__(self, hosts: LoadedHosts, host: str, directory: Path, rng: random.Random) -> None:
         super().__init__(host, directory, lambda: hosts.now_s, rng)
         self._hosts = hosts
 

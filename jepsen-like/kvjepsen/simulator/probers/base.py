@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 
 from kvjepsen.simulator.faults.own_entries import OwnEntry
 from kvjepsen.simulator.planning.plan import Schedule
@@ -18,8 +18,6 @@ from kvstore.node.base.directory import DataDirectory
 from kvstore.testing.cluster import SimCluster, SimNode, SimProcess
 from kvstore.util.tasks import Tasks
 
-_T = TypeVar("_T")
-
 # Longer than most faults, so that a request which one has delayed still gets a response.
 TIMEOUT_S: Final = 2.5
 SHORT_TIMEOUT_S: Final = 1.0  # for a request that holds up its prober
@@ -30,11 +28,11 @@ _CALM_PAUSE_FACTOR: Final = 5
 _LEAD_TIMES_S: Final = (0.0005, 0.002, 0.01, 0.04)
 
 
-async def unless_failed(request: Awaitable[_T]) -> _T | None:
+async def unless_failed[T](request: Awaitable[T]) -> T | None:
     """The response to a request, however late it comes; None if the request fails."""
     try:
         return await request
-    except (KvError, CannotConnect, ConnectionLost):
+    except KvError, CannotConnect, ConnectionLost:
         return None
 
 
@@ -99,10 +97,9 @@ class Prober:
             pause_s = self.rng.choice(within_reach) - lead_s - now_s
         await asyncio.sleep(pause_s)
 
-    async def try_call(self, host: str, request: Callable[[SimNode], Coroutine[Any, Any, _T]]) -> _T | None:
+    async def try_call[T](self, host: str, request: Callable[[SimNode], Coroutine[Any, Any, T]]) -> T | None:
         """The response of `host`; None if the request fails or takes too long."""
         with suppress(TimeoutError):
-            # Not `wait_for`, which in Python 3.11 can swallow the cancellation by `stop`.
             async with asyncio.timeout(SHORT_TIMEOUT_S):
                 return await unless_failed(self.cluster.call(host, request))
         return None

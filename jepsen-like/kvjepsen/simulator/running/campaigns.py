@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvjepsen.folders import is_own_output
 from kvjepsen.simulator.planning.generator import make_schedule
@@ -20,9 +20,6 @@ from kvjepsen.simulator.planning.plan import Schedule
 from kvjepsen.simulator.running.run import Result, describe_failure, run, simulate
 from kvjepsen.simulator.running.shrink import shrink
 from kvstore.util.plurals import plural
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 @contextmanager
@@ -74,7 +71,7 @@ def campaign(
     members: bool = False,
     mutant: str | None = None,
     run_seed: Callable[[int], Result] | None = None,
-) -> Generator[Result, None, None]:
+) -> Generator[Result]:
     """Simulate many seeds, and yield each result as it completes; in any order if `jobs` is more than 1.
 
     `run_seed` is the function that simulates one seed. The default is `simulate`.
@@ -91,7 +88,7 @@ def _result_of(run_seed: Callable[[int], Result], seed: int) -> Result:
         return Result(seed, describe_failure(error), trace_hash="", simulated_s=0.0)
 
 
-def map_in_processes(function: Callable[[T], R], items: Iterable[T], jobs: int) -> Generator[R, None, None]:
+def map_in_processes[T, R](function: Callable[[T], R], items: Iterable[T], jobs: int) -> Generator[R]:
     """Yield `function(item)` for each item as it completes, from `jobs` processes. `items` is read only as needed."""
     if jobs == 1:
         yield from map(function, items)

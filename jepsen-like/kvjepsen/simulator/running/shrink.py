@@ -7,11 +7,9 @@ rule.
 
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from kvjepsen.simulator.planning.plan import AimedFault, Operation, PlannedFault, Schedule
-
-_T = TypeVar("_T")
 
 SHRINK_S_MAX: Final = 60.0
 
@@ -83,7 +81,7 @@ def _shrink_operations(plan: Schedule, position: int, fails: Callable[[Schedule]
     return with_operations(_delta_debug(plan.clients[position], lambda subset: fails(with_operations(subset))))
 
 
-def _delta_debug(items: Sequence[_T], fails: Callable[[Sequence[_T]], bool]) -> Sequence[_T]:
+def _delta_debug[T](items: Sequence[T], fails: Callable[[Sequence[T]], bool]) -> Sequence[T]:
     """Return a small subsequence of `items` for which `fails` is still true, by removing ever smaller pieces."""
     if not items or fails(()):
         return ()

@@ -102,7 +102,7 @@ class Clients(SimWorkload):
         try:
             call = self._cluster.request(name, lambda node: node.open_session(timeout_s=1.0))
             return _Session(await asyncio.wait_for(call, 1.0 + CALL_GRACE_S))
-        except (KvError, CannotConnect, ConnectionLost, TimeoutError):
+        except KvError, CannotConnect, ConnectionLost, TimeoutError:
             return None
 
     async def operate(self, operation: Operation, value: bytes, session: _Session | None = None) -> RecordedOperation:
@@ -209,7 +209,7 @@ class Clients(SimWorkload):
             recorded.error = error.code
         except CannotConnect:
             outcome = "not_applied"
-        except (ConnectionLost, TimeoutError):
+        except ConnectionLost, TimeoutError:
             outcome = "unknown"
 
         if outcome != "unknown":

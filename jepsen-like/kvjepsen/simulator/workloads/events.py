@@ -193,7 +193,7 @@ class StreamWorkload:
             return error.outcome or "not_applied", None
         except CannotConnect:
             return "not_applied", None
-        except (ConnectionLost, TimeoutError):
+        except ConnectionLost, TimeoutError:
             return "unknown", None
 
     async def _create_group(self, name: str) -> None:
@@ -201,7 +201,7 @@ class StreamWorkload:
         try:
             call = self._cluster.request(name, lambda node: _write(node, op, level=Level.QUORUM, timeout_s=1.0))
             await asyncio.wait_for(call, 1.0 + _GRACE_S)
-        except (KvError, CannotConnect, ConnectionLost, TimeoutError):
+        except KvError, CannotConnect, ConnectionLost, TimeoutError:
             return  # the next request that misses the group tries again
 
     def _observe_id(self, call: StreamCall, event: EventId) -> None:

@@ -227,7 +227,7 @@ class OrderClient(SimWorkload):
             try:
                 request = cluster.request(name, partial(self._serve, op, list(pending.values())))
                 stamp = await asyncio.wait_for(request, 2 * _TIMEOUT_S)
-            except (KvError, CannotConnect, ConnectionLost, TimeoutError):
+            except KvError, CannotConnect, ConnectionLost, TimeoutError:
                 sequence.failed = op
                 break
 

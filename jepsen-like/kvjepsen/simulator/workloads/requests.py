@@ -2,25 +2,23 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
 from kvstore.model.commands import Op
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SimNode
 
-_T = TypeVar("_T")
-
 TIMEOUT_S: Final = 1.0
 
 
-async def try_request(
-    cluster: SimCluster, name: str, request: Callable[[SimNode], Coroutine[Any, Any, _T]]
-) -> _T | None:
+async def try_request[T](
+    cluster: SimCluster, name: str, request: Callable[[SimNode], Coroutine[Any, Any, T]]
+) -> T | None:
     """Send a request to node `name`, and return its result; None if it failed or its outcome is unknown."""
     try:
         return await asyncio.wait_for(cluster.call(name, request), 2 * TIMEOUT_S)
-    except (KvError, CannotConnect, ConnectionLost, TimeoutError):
+    except KvError, CannotConnect, ConnectionLost, TimeoutError:
         return None
 
 

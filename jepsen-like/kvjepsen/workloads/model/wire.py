@@ -118,7 +118,8 @@ def encode_watch(watch: Request, timeout_s: float) -> transport.Request:
     query = _span_parameters(watch) | {"previous": watch.get("previous"), "from": watch.get("from")}
     headers = {}
     if watch.get("resumes") and "from" in watch:
-        headers["Last-Event-ID"] = str(query.pop("from") - 1)
+        del query["from"]
+        headers["Last-Event-ID"] = str(watch["from"] - 1)
     return transport.Request("GET", "/v1/watch", _query(query, timeout_s), headers, None, write=False)
 
 

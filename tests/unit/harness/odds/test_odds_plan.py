@@ -248,7 +248,7 @@ class _StubRunner:
         self.slow_s = slow_s
         self.closed = 0
 
-    async def __aenter__(self) -> "_StubRunner":
+    async def __aenter__(self) -> _StubRunner:
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -241,7 +241,7 @@ def test_incomplete_restore_blocks_startup_and_can_be_resumed(tmp_path: Path) ->
         try:
             restore(FullDisk(attempts), path, str(new), bootstrap, random.Random(1))
             break
-        except (OSError, StorageFull):
+        except OSError, StorageFull:
             attempts += 1
         if attempts > 1:
             with pytest.raises(UnfinishedDirectory, match="same command again"):
