@@ -36,7 +36,8 @@
 #
 # With --kubernetes DIR nothing but Kubernetes' control plane and kubectl, from conda-forge by micromamba, in DIR.
 #
-# With --image DIR nothing but buildah, and in DIR a root file system of Debian 12 with Python, made by mmdebstrap.
+# With --image DIR nothing but buildah, and in DIR a root file system of Debian 13, made by mmdebstrap, with Python from
+# conda-forge by micromamba.
 set -euo pipefail
 
 install() {
@@ -68,7 +69,8 @@ if [ "${1:-}" = --references ]; then
 fi
 
 if [ "${1:-}" = --project-tools ]; then
-    python3 -m venv "$2"
+    . "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
+    "$(find_python)" -m venv "$2"
     "$2/bin/pip" install -q --no-compile poetry pipenv
     exit
 fi
@@ -121,8 +123,14 @@ fi
 
 if [ "${1:-}" = --image ]; then
     { command -v buildah && command -v mmdebstrap; } >/dev/null || install buildah mmdebstrap || exit 0
+    if ! command -v micromamba >/dev/null 2>&1; then
+        echo "Skipped: the image's Python needs micromamba."
+        exit 0
+    fi
     mkdir -p "$2"
-    mmdebstrap --quiet --variant=essential --include=passwd,python3-venv,python-is-python3 bookworm "$2/partial.tar"
+    micromamba create -y -q -p "$2/python" --relocate-prefix /usr/local -c conda-forge --override-channels python=3.14
+    mmdebstrap --quiet --variant=essential --include=passwd trixie "$2/partial.tar"
+    tar --append --file "$2/partial.tar" --directory "$2/python" --transform 's|^\.|./usr/local|S' .
     mv "$2/partial.tar" "$2/debian.tar"
     exit
 fi

@@ -62,10 +62,10 @@ def key_of(described: Mapping[str, Any]) -> Key:
         raise BadKey("an EdDSA key must use the curve Ed25519, and must not include its private part (d)")
 
     try:
-        value = jwt.PyJWK(dict(described), algorithm=algorithm).key
+        value = jwt.PyJWK(dict(described), algorithm=algorithm)
     except Exception as error:  # the library's message may show the key
         raise BadKey(f"the key cannot be read ({type(error).__name__})") from None
-    if kind == "oct" and len(value) < _SECRET_BYTES_MIN:
+    if kind == "oct" and len(value.key) < _SECRET_BYTES_MIN:
         raise BadKey(f"a secret for HS256 must have at least {_SECRET_BYTES_MIN} bytes")
     return Key(str(algorithm), value)
 

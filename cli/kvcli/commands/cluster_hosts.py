@@ -192,8 +192,8 @@ def install(bundle: Path, **flags: Any) -> None:
     """Install the node of BUNDLE on this host and start it: user, folders, settings, systemd unit. Can be repeated.
     Without systemd, prints the command that starts the node.
 
-    This is 'python3 BUNDLE' for a host that has kvstore already, or no package index: the node runs this installation
-    of kvstore, not the bundle's.
+    This is 'python3.14 BUNDLE' for a host that has kvstore already, or no package index: the node runs this
+    installation of kvstore, not the bundle's.
     """
     from kvcluster.production import installer
 

@@ -2,8 +2,8 @@
 #
 #   docker build -f cluster/deploy/docker/Dockerfile -t kvstore .
 #
-# tests/e2e/operations/test_image.py builds it with buildah, on Debian's Python in place of this base image, and runs it.
-FROM python:3.11-slim-bookworm AS build
+# tests/e2e/operations/test_image.py builds it with buildah, on a stand-in for this base image, and runs it.
+FROM python:3.14-slim-trixie AS build
 WORKDIR /src
 COPY pyproject.toml requirements-image.lock README.md LICENSE ./
 COPY kvstore ./kvstore
@@ -14,7 +14,7 @@ RUN python -m venv /opt/kvstore \
     && /opt/kvstore/bin/pip install --no-cache-dir --require-hashes -r requirements-image.lock \
     && /opt/kvstore/bin/pip install --no-cache-dir --no-deps .
 
-FROM python:3.11-slim-bookworm
+FROM python:3.14-slim-trixie
 COPY --from=build /opt/kvstore /opt/kvstore
 RUN useradd --system --uid 10001 --home-dir /data --shell /usr/sbin/nologin kvstore \
     && install -d -o kvstore -g kvstore -m 0700 /data

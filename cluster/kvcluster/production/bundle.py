@@ -27,8 +27,8 @@ _MAIN_SCRIPT: Final = """\
 import os
 import sys
 
-if sys.version_info < (3, 11):
-    sys.exit("kvstore needs Python 3.11 or newer; this is " + sys.version.split()[0])
+if sys.version_info < (3, 14):
+    sys.exit("kvstore needs Python 3.14 or newer; this is " + sys.version.split()[0])
 
 from kvcluster.production import installer
 

@@ -27,18 +27,21 @@ from kvcluster.production.wheel import Software
 
 _PASSWORD_PROMPT: Final = "kvstore-sudo-password:"
 _GREETING: Final = "kvstore-session:"
-# Greets, reads the size and the bytes of the zipped installer from stdin, and imports it from memory.
+# Greets, reads the size and the bytes of the zipped installer from stdin, and imports it from memory, since the
+# disk may be full. Not with `os.memfd_create`, which portable builds of Python lack.
 _BOOTSTRAP: Final = (
-    f'import os, sys; print("{_GREETING}", flush=True); stdin = sys.stdin.buffer; '
-    'code = os.memfd_create("installer"); '
-    'os.write(code, stdin.read(int(stdin.readline()))); sys.path.insert(0, f"/proc/self/fd/{code}"); '
+    f'import sys, tempfile; print("{_GREETING}", flush=True); stdin = sys.stdin.buffer; '
+    'code = tempfile.TemporaryFile(dir="/dev/shm"); '
+    "code.write(stdin.read(int(stdin.readline()))); code.flush(); "
+    'sys.path.insert(0, f"/proc/self/fd/{code.fileno()}"); '
     "from kvcluster.production.installer import session; session.serve()"
 )
-# Runs the script in `$0` with the first Python that has tomllib, which came with 3.11.
+# Runs the script in `$0` with the first Python that has annotationlib, which came with 3.14. That version comes first,
+# because lz4 has no wheel for a newer one.
 _START_PYTHON: Final = (
-    "for python in python3 python3.11 python3.12 python3.13 python3.14; do "
-    '$python -I -c "import tomllib" 2>/dev/null && exec $python -I -c "$0"; done; '
-    'echo "kvstore needs Python 3.11 or newer"'
+    "for python in python3.14 python3 python3.15; do "
+    '$python -I -c "import annotationlib" 2>/dev/null && exec $python -I -c "$0"; done; '
+    'echo "kvstore needs Python 3.14 or newer"'
 )
 # Runs its arguments as root: directly, or through sudo, which reads the password from stdin.
 _AS_ROOT: Final = f'exec 2>&1; [ "$(id -u)" = 0 ] && exec "$@"; exec sudo -S -p {_PASSWORD_PROMPT} "$@"'

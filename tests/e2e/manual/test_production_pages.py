@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.programs.empty_hosts import APPLY, Site, site
+from tests.support.programs.empty_hosts import APPLY, PYTHON, Site, site
 from tests.support.programs.production_site import (
     DOCTOR_COMMAND,
     SET_UP,
@@ -128,7 +128,7 @@ def restore_backup(hosts: Site) -> None:
 
 def replace_python(hosts: Site) -> None:
     kv3 = hosts.hosts["kv3"]
-    kv3.shell("mv $(realpath /usr/bin/python3) /usr/bin/python3-new; ln -sf python3-new /usr/bin/python3")
+    kv3.shell(f"mv {PYTHON} {PYTHON}-new; ln -sf {PYTHON}-new /usr/bin/python3")
     kv3.shell("! systemctl restart kvstore@kv3")
     wait_for(lambda: "run: kv cluster apply" in kv3.shell("journalctl -u kvstore@kv3 -o cat"))
     run_and_wait_until_healthy(hosts, *commands("runbooks/system-upgrade"))

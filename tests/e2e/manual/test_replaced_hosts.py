@@ -39,7 +39,7 @@ def run_and_give_up_lost_hosts(hosts: Site, block: str) -> None:
 def add_and_remove_member(hosts: Site) -> None:
     add, remove = commands("operations/members")
     pid = hosts.node_pid("kv1")
-    wrong_host = "scp kv-production/kv1.pyz kv4:; ssh kv4 'sudo python3 kv1.pyz; rm kv1.pyz'"
+    wrong_host = "scp kv-production/kv1.pyz kv4:; ssh kv4 'sudo python3.14 kv1.pyz; rm kv1.pyz'"
     change, rest = add.split("\n", 1)
     assert "but this host is kv4" in hosts.run(f"{change}; {wrong_host}")
     hosts.type_with_interruptions(rest)

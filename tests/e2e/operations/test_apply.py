@@ -3,18 +3,23 @@
 tests/e2e/manual/test_production_pages.py follows the guide and the runbooks.
 """
 
+import os
 import re
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from kvstore.model.features import FLOOR, LEVEL
 from tests.support.pages import blocks
-from tests.support.programs.empty_hosts import APPLY, OPERATOR, WORKSTATION, Site, site
-from tests.support.releases import RELEASE_0_11, RELEASE_0_20, source_archive
+from tests.support.programs.empty_hosts import APPLY, OPERATOR, PYTHON, WORKSTATION, Site, fill_index, site
+from tests.support.releases import RELEASE_0_11, RELEASE_0_20, unpack_source
 from tests.support.steady import wait_for
 
 NAMES = ("kv1", "kv2", "kv3")
+DEBIAN_PYTHON = "/usr/bin/python3"
 UPGRADE, HOLD, ROLLBACK, FINALIZE, FULL_STOP = (
     block.text for block in blocks("docs/operations/upgrades.md") if block.language == "sh"
 )
@@ -34,8 +39,10 @@ sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:], read)))
 """
 
 
-def install_by_hand(hosts: Site, name: str, flags: str = "", *, on: str = "", code: int = 0) -> str:
-    copy, install, delete = BY_HAND.replace("kv1.pyz", "BUNDLE").replace("kv1", on or name).splitlines()
+def install_by_hand(
+    hosts: Site, name: str, flags: str = "", *, on: str = "", code: int = 0, lines: str = BY_HAND
+) -> str:
+    copy, install, delete = lines.replace("kv1.pyz", "BUNDLE").replace("kv1", on or name).splitlines()
     script = f"{copy}; code=0; {install} {flags} || code=$?; {delete}; exit $code"
     return hosts.run(script.replace("BUNDLE", f"{name}.pyz"), code=code)
 
@@ -56,19 +63,33 @@ def is_from_old_installer(hosts: Site) -> bool:
     node = "kvcluster.production.installer.node"
     check = f"import {node}; print({node}.Node('kv1').is_from_old_installer())"
     hosts.run("scp kv-production/kv1.pyz kv1:/tmp/")
-    return hosts.hosts["kv1"].shell(f'PYTHONPATH=/tmp/kv1.pyz python3 -c "{check}"; rm /tmp/kv1.pyz') == "True\n"
+    return hosts.hosts["kv1"].shell(f'PYTHONPATH=/tmp/kv1.pyz python3.14 -c "{check}"; rm /tmp/kv1.pyz') == "True\n"
 
 
-def install_release(hosts: Site, commit: str) -> None:
-    """Set up the hosts with that release, and then install this one on the workstation."""
-    hosts.hosts[WORKSTATION].path("/srv/old.tar").write_bytes(source_archive(commit))
-    hosts.run("mkdir /srv/old; tar -C /srv/old -xf /srv/old.tar")
-    hosts.run("pip install '/srv/old[tls]'; kv cluster init kv1 kv2 kv3")
-    for name in NAMES:
-        install_by_hand(hosts, name)
-    hosts.run("export KV_CONFIG=$PWD/kv-production/admin.toml")
-    hosts.run("kv put before v")
-    hosts.type(UPGRADE.removesuffix(f"{APPLY}\n"))
+def pythons(hosts: Site) -> set[str]:
+    return {hosts.hosts[name].shell(f"realpath /proc/{hosts.node_pid(name)}/exe").strip() for name in NAMES}
+
+
+@contextmanager
+def site_with_release(directory: Path, commit: str) -> Iterator[Site]:
+    """Hosts that run that release on Debian's Python, and a workstation that has then installed this one."""
+    source = unpack_source(commit, directory / "old")
+    constraints = [f"--constraint={file}" for file in source.glob("cluster/deploy/constraints.txt")]
+    if why := fill_index(directory, DEBIAN_PYTHON, f"{source}[auth,lua,tls]", "hatchling", *constraints):
+        pytest.skip(f"needs Debian's Python with venv, and a package index: {why}")
+
+    with site(directory, NAMES) as hosts:
+        shutil.copytree(source, hosts.hosts[WORKSTATION].path("/srv/old"))
+        hosts.run(f"{DEBIAN_PYTHON} -m venv /srv/old/.venv; /srv/old/.venv/bin/pip install '/srv/old[tls]'")
+        hosts.run("export PATH=$PATH:/srv/old/.venv/bin")  # until this release's `kv` is installed
+        hosts.run("kv cluster init kv1 kv2 kv3")
+        for name in NAMES:
+            install_by_hand(hosts, name, lines=BY_HAND.replace("python3.14", DEBIAN_PYTHON))
+
+        hosts.run("export KV_CONFIG=$PWD/kv-production/admin.toml")
+        hosts.run("kv put before v")
+        hosts.type(UPGRADE.removesuffix(f"{APPLY}\n"))
+        yield hosts
 
 
 def roll_back_a_node_that_does_not_start(hosts: Site) -> None:
@@ -94,10 +115,12 @@ def upgrade_and_go_back(hosts: Site) -> None:
     hosts.run("kv cluster adopt kv2")
     assert (feature_level(hosts), known_levels(hosts)) == (FLOOR, [LEVEL] * 3)
     assert "the upgrade is on hold" in hosts.run(APPLY)
+    assert pythons(hosts) == {PYTHON}
 
     assert ".whl" not in hosts.type(ROLLBACK)[0]  # the hosts still have it
     assert hosts.run(APPLY).count("is up to date") == 3
     assert known_levels(hosts) == [FLOOR] * 3
+    assert pythons(hosts) == {os.path.realpath(DEBIAN_PYTHON)}
 
 
 def upgrade_for_good(hosts: Site) -> None:
@@ -181,8 +204,7 @@ STEPS = (
 @pytest.mark.long
 @pytest.mark.root
 def test_an_upgrade_failures_and_mistakes_cost_no_write(tmp_path: Path) -> None:
-    with site(tmp_path, NAMES) as hosts:
-        install_release(hosts, RELEASE_0_20)
+    with site_with_release(tmp_path, RELEASE_0_20) as hosts:
         with hosts.writer() as errors:
             for step in STEPS:
                 step(hosts)
@@ -192,8 +214,7 @@ def test_an_upgrade_failures_and_mistakes_cost_no_write(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.root
 def test_hosts_of_the_first_release_with_bundles_are_refused_and_upgraded_by_a_restore(tmp_path: Path) -> None:
-    with site(tmp_path, NAMES) as hosts:
-        install_release(hosts, RELEASE_0_11)
+    with site_with_release(tmp_path, RELEASE_0_11) as hosts:
         checksums = "find kv-production -type f | sort | xargs sha256sum"
         before = pids(hosts), hosts.run(checksums)
 

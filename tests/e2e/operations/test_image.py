@@ -1,6 +1,6 @@
 """The Dockerfile builds, and three nodes of its image run as its user on a read-only root.
 
-No registry is needed: Debian 12 with its own Python 3.11 stands in for the base image. To reuse that in the next run,
+No registry is needed: Debian 13 with conda-forge's Python stands in for the base image. To reuse that in the next run,
 name a folder in KV_TEST_IMAGE.
 """
 
@@ -53,11 +53,11 @@ def make_base_image(buildah, debian):
     (root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")
     (root / "etc/hosts").touch()
 
-    download = [sys.executable, "-m", "pip", "download", "--python-version=3.11", "--dest", root / "wheels"]
+    download = [sys.executable, "-m", "pip", "download", "--python-version=3.14", "--dest", root / "wheels"]
     run(*download, "--only-binary=:all:", "hatchling", "setuptools", "wheel", on_failure=pytest.skip)
     run(*download, "--no-deps", "--requirement", ROOT / "requirements-image.lock")
 
-    run(*buildah, "config", "--env", "PATH=/usr/sbin:/usr/bin", container)
+    run(*buildah, "config", "--env", "PATH=/usr/local/bin:/usr/sbin:/usr/bin", container)
     run(*buildah, "run", "--isolation=chroot", container, "python", "--version", on_failure=pytest.skip)
     (name,) = set(re.findall(r"(?m)^FROM (\S+)", DOCKERFILE.read_text()))
     run(*buildah, "commit", "--rm", container, f"docker.io/library/{name}")

@@ -6,10 +6,12 @@ operator's machine, from which `ssh` logs in to the others as a user who may use
 
 import importlib.metadata
 import json
+import os
 import re
 import shlex
 import shutil
 import subprocess
+import sys
 import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -17,13 +19,15 @@ from pathlib import Path
 
 import pytest
 
+from kvcluster.production.installer.guards import path_problem
 from tests.support.cluster import namespaces
 from tests.support.commands import ROOT
 from tests.support.programs import systemd
 from tests.support.programs.systemd import Machine
 from tests.support.steady import wait_for
 
-PYTHON = "/usr/bin/python3"
+PYTHON = os.path.realpath(sys.executable)
+"""The hosts have it as /usr/bin/python3.14, beside Debian's `python3`."""
 WORKSTATION = "desk"
 OPERATOR = "ops"
 APPLY = "kv cluster apply"
@@ -55,16 +59,19 @@ cat key.pub
 _SSH_CONFIG = f"User {OPERATOR}\nLogLevel ERROR\nKexAlgorithms curve25519-sha256\n"
 
 
-def _fill_index(directory: Path) -> str:
-    """Download the dependencies, in the versions that are installed here. Returns why it failed, or ""."""
+def _locked_requirements() -> list[str]:
+    """The dependencies of a node, in the versions that are installed here."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
     names = [re.match(r"[\w-]+", each)[0] for each in (*project["dependencies"], *extras["auth"], *extras["lua"])]
-    pins = [f"{name}=={importlib.metadata.version(name)}" for name in (*names, "hatchling")]
+    return [f"{name}=={importlib.metadata.version(name)}" for name in (*names, "hatchling")]
 
+
+def fill_index(directory: Path, python: str, *requirements: str) -> str:
+    """Download packages for `python` into the index of the site in `directory`. Returns why it failed, or ""."""
     venv = directory / "venv"
-    download = [venv / "bin/pip", "download", "-q", "-d", directory / "index", *pins, "setuptools", "wheel"]
-    for command in ([PYTHON, "-m", "venv", venv], download):
+    download = [venv / "bin/pip", "download", "-q", "-d", directory / "index", *requirements, "setuptools", "wheel"]
+    for command in ([python, "-m", "venv", "--clear", venv], download):
         done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S)
         if done.returncode:
             return (done.stdout + done.stderr)[-300:]
@@ -148,8 +155,10 @@ def site(directory: Path, names: Sequence[str]) -> Iterator[Site]:
         pytest.skip(why)
     if absent := [program for program in _PROGRAMS if not shutil.which(program, path="/usr/sbin:/usr/bin")]:
         pytest.skip(f"needs {', '.join(absent)}: cluster/install-extras.sh")
-    if why := _fill_index(directory):
-        pytest.skip(f"needs Debian's Python with venv, and a package index: {why}")
+    if why := path_problem("Python", PYTHON):
+        pytest.skip(why)
+    if why := fill_index(directory, PYTHON, *_locked_requirements()):
+        pytest.skip(f"needs a package index: {why}")
 
     hosts = {
         name: EmptyHost(directory, name, f"10.80.0.{number}") for number, name in enumerate([*names, WORKSTATION], 1)
@@ -164,6 +173,7 @@ def site(directory: Path, names: Sequence[str]) -> Iterator[Site]:
             lines = [f"{'127.0.1.1' if each is host else each.address} {each.name}\n" for each in hosts.values()]
             host.run(f"hostname {host.name}; cat > /etc/hosts", stdin="".join(["127.0.0.1 localhost\n", *lines]))
             host.run("rm -rf /opt/kvstore /root/.config/pip /root/.pip; cat > /etc/pip.conf", stdin=_PIP_CONF)
+            host.run(f"[ -e /usr/bin/python3.14 ] || ln -s {shlex.quote(PYTHON)} /usr/bin/python3.14")
             shutil.copytree(directory / "index", host.path("/srv/index"))
             host.run(
                 "install -D -m 644 /dev/stdin /etc/systemd/system/kvstore@.service.d/a.conf", stdin=_BYTECODE_CACHE
@@ -175,7 +185,7 @@ def site(directory: Path, names: Sequence[str]) -> Iterator[Site]:
         clone = hosts[WORKSTATION].path(_CLONE_PATH)
         clone.mkdir()
         subprocess.run(["cp", "-r", *_SOURCES, clone], cwd=ROOT, check=True)
-        hosts[WORKSTATION].shell(f"cd {_CLONE_PATH}; python3 -m venv .venv")
+        hosts[WORKSTATION].shell(f"cd {_CLONE_PATH}; python3.14 -m venv .venv")
         yield Site(hosts)
 
 

@@ -25,7 +25,8 @@ def key_set(*keys: dict[str, Any]) -> bytes:
 def make_token(key: Any = SECRET, algorithm: str = "HS256", kid: str | None = "h", **claims: Any) -> str:
     payload = {"sub": "app", "aud": "kvstore", "exp": time.time() + 60} | claims
     payload = {name: value for name, value in payload.items() if value is not None}
-    return jwt.encode(payload, key, algorithm, headers={} if kid is None else {"kid": kid})
+    signing_key = None if key is None else jwt.Key.load(key, algorithm)
+    return jwt.encode(payload, signing_key, algorithm, headers={} if kid is None else {"kid": kid})
 
 
 class FakeClock:

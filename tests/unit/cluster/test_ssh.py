@@ -12,7 +12,7 @@ from kvcluster.production.ssh import Hosts, Unreachable
 SCRIPTS = {
     "ssh": 'for command; do :; done; exec sh -c "$command"',
     "id": "echo 1000",
-    "python3": f'exec {shlex.quote(sys.executable)} "$@"',
+    "python3.14": f'exec {shlex.quote(sys.executable)} "$@"',
     "sudo": """printf %s "$3"; read -r password; shift 3; [ "$password" = admin ] && exec "$@"
                echo "Sorry, user guest is not allowed to execute '$*' as root."; exit 1""",
 }
@@ -26,10 +26,19 @@ def _scripts(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
 
 
-@pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="needs os.memfd_create, which this Python lacks")
+@pytest.mark.skipif(sys.platform != "linux", reason="hosts run Linux")
 def test_session_starts_after_the_password():
     with Hosts(lambda *_: "admin", print) as hosts:
         assert hosts.connect("kv1").inventory("never-installed").data_id is None
+
+
+def test_host_with_only_an_older_python_is_refused(tmp_path):
+    for name in ("python3", "python3.14", "python3.15"):
+        (tmp_path / name).write_text("#!/bin/sh\nexit 1\n")
+        (tmp_path / name).chmod(0o700)
+
+    with Hosts(lambda *_: "admin", print) as hosts, pytest.raises(InstallError, match="kv1: kvstore needs Python 3.14"):
+        hosts.connect("kv1")
 
 
 def test_refusal_of_sudo_is_shown_although_it_quotes_the_command():

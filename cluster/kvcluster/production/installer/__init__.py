@@ -3,7 +3,7 @@
 This package is copied into every bundle and runs before kvstore is installed, so it imports only the standard library
 and `kvcluster.limits`.
 
-command        `python3 NAME.pyz`
+command        `python3.14 NAME.pyz`
 session        the same operations for `kv cluster apply`, over ssh
 installation   the steps of an installation, and their rollback
 guards         what the installer refuses

@@ -1,4 +1,4 @@
-"""`python3 NAME.pyz`: installs or uninstalls a bundle that was copied to this host."""
+"""`python3.14 NAME.pyz`: installs or uninstalls a bundle that was copied to this host."""
 
 import argparse
 import os
@@ -15,7 +15,7 @@ from kvcluster.production.installer.system import InstallError, Report, host_loc
 
 
 def main(bundle: str, arguments: Sequence[str]) -> int:
-    """The entry point of `python3 NAME.pyz`. Returns the exit code."""
+    """The entry point of `python3.14 NAME.pyz`. Returns the exit code."""
     parser = argparse.ArgumentParser(description="Install a kvstore node on this host and start it. Can be repeated.")
     parser.add_argument("--dry-run", action="store_true", help="only print what would be done")
     parser.add_argument("--replace-data", action="store_true", help="move the data of an earlier member aside")

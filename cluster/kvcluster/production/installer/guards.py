@@ -121,7 +121,7 @@ def check_no_other_node(node: Node, bundle: Bundle, leaving: Collection[str] = (
         if same_cluster or _share_a_port(other.settings(), bundle.manifest.settings):
             raise InstallError(
                 f"this bundle is for {node.name}, but this host has the node {name}. If {name} does not belong here, "
-                f"remove it first: python3 {node.name}.pyz --uninstall {name}"
+                f"remove it first: python3.14 {node.name}.pyz --uninstall {name}"
             )
 
 

@@ -93,7 +93,7 @@ class Bundle:
             document = json.loads(self.text(MANIFEST_FILE))
             if document["format"] > FORMAT:
                 raise InstallError(
-                    f"this bundle is from a newer version of kvstore; run it: {shlex.join(['python3', file.name])}",
+                    f"this bundle is from a newer version of kvstore; run it: {shlex.join(['python3.14', file.name])}",
                     exit_code=7,
                 )
             restore = document.pop("restore", None)

@@ -36,12 +36,15 @@ from kvcluster.production.installer.system import (
 _STAMP_FILE: Final = "bundle-wheel"
 _PIN: Final = r"[\w.-]+==\S+"
 _CONSTRAINTS_FILE: Final = "kvcluster/deploy/constraints.txt"
+_PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
+_PYTHONS_OF_PREVIOUS_VERSION: Final = ("3.13", "3.12", "3.11")
+"""The previous version of kvstore also runs on these, and this installer does not."""
 
 
-def stamp_of(bundle: Bundle) -> str:
-    """Identifies the release that `bundle` needs: its wheel, its extras, and the version of Python."""
+def stamp_of(bundle: Bundle, python: str = _PYTHON) -> str:
+    """Identifies a release of `bundle`: its wheel, its extras, and the version of Python."""
     extras = ",".join(bundle.manifest.extras)
-    return f"{bundle.wheel_digest}[{extras}] {sys.version_info.major}.{sys.version_info.minor}"
+    return f"{bundle.wheel_digest}[{extras}] {python}"
 
 
 def describe_stamp(stamp: str) -> str:
@@ -66,6 +69,11 @@ class Releases:
         is_complete = stamp == self.current() or (self._folder(stamp) / _STAMP_FILE).exists()
         return is_complete and (self._environment(stamp) / "bin/python").exists()
 
+    def stamp_for(self, bundle: Bundle) -> str:
+        """The stamp of the release that `bundle` needs. A rollback returns to the installed one, with its Python."""
+        earlier = (stamp_of(bundle, python) for python in _PYTHONS_OF_PREVIOUS_VERSION)
+        return next(filter(self.has, earlier), stamp_of(bundle))
+
     def command(self, stamp: str) -> Path:
         """The `kv` of an installed release."""
         return self.kv if stamp == self.current() else self._folder(stamp) / "bin/kv"
@@ -75,7 +83,7 @@ class Releases:
         folder = self._folder(stamp_of(bundle))
         # The environment links to this path. An upgrade of the system points `python3` at another version.
         python = os.path.realpath(sys.executable)
-        run([python, "-m", "venv", "--clear", str(folder)], "On Debian and Ubuntu: apt install python3-venv")
+        run([python, "-m", "venv", "--clear", str(folder)], f"On Debian and Ubuntu: apt install python{_PYTHON}-venv")
         with tempfile.TemporaryDirectory() as directory:
             wheel = bundle.archive.extract(bundle.manifest.wheel, directory)
             _install_wheel(folder, Path(wheel), bundle.manifest.extras, report)
