@@ -18,11 +18,13 @@ from kvstore.redis.commands.ttl import ttl_ms_of
 from kvstore.redis.transactions.view import NewTtl, View
 from kvstore.redis.wire.replies import OK, Reply
 
+type Script = Callable[[View, list[bytes], list[bytes]], Reply]
+
 
 class Idiom(NamedTuple):
     """A script in Python. `run` takes KEYS and ARGV; `needs` are the permissions on KEYS."""
 
-    run: Callable[[View, list[bytes], list[bytes]], Reply]
+    run: Script
     arguments_min: int
     needs: str
 
@@ -53,8 +55,15 @@ def _renew(view: View, keys: list[bytes], argv: list[bytes]) -> Reply:
     return len(keys)
 
 
-def _extend(view: View, keys: list[bytes], argv: list[bytes]) -> Reply:
-    """Like `_renew` for one key. The time is added to the remaining time, unless there is an argv[2] other than 0."""
+def _renew_if_positive(view: View, keys: list[bytes], argv: list[bytes]) -> Reply:
+    """Like `_renew` for one key, but a time that is not positive succeeds and changes nothing."""
+    if view.get(keys[0]) != argv[0]:
+        return 0
+    return _renew(view, keys[:1], argv) if integer(argv[1]) > 0 else 1
+
+
+def _extend(view: View, keys: list[bytes], argv: list[bytes], renew: Script = _renew) -> Reply:
+    """Like `renew` for one key. The time is added to the remaining time, unless there is an argv[2] other than 0."""
     if view.get(keys[0]) != argv[0]:
         return 0
     remaining_ms = view.remaining_ms(keys[0])
@@ -64,7 +73,7 @@ def _extend(view: View, keys: list[bytes], argv: list[bytes]) -> Reply:
     ttl_ms = integer(argv[1])
     if len(argv) < 3 or argv[2] == b"0":
         ttl_ms += remaining_ms
-    return _renew(view, keys[:1], [argv[0], b"%d" % ttl_ms])
+    return renew(view, keys[:1], [argv[0], b"%d" % ttl_ms])
 
 
 def _release(view: View, keys: list[bytes], argv: list[bytes]) -> Reply:
@@ -109,12 +118,15 @@ _RELEASE: Final = Idiom(_release, 1, "read delete")
 _UNLOCK: Final = Idiom(partial(_compare_then, "del", 0, 0), 1, "read delete")
 
 BY_SHA1: Final = {
-    # redis-py, redis.lock and redis.asyncio.lock: 2.10 to 8
+    # redis-py, redis.lock and redis.asyncio.lock: 2.10 to 8.1
     "5688a2541c9edd77746bcd2385e65ff3639a664f": _ACQUIRE,
     "c3f8721cbb97f72bc19e972846bd7aaf91901658": _RELEASE,
     "1cac51482acf5858da00f6d685d68f886cd6b6b2": _RENEW,
     "4a484ac024e9b025224cd9f8e1d59dbf3c15d00d": _EXTEND,  # up to 3.4
     "a4e8783852e6b949f9ef3a97212805108459a890": _EXTEND,
+    # 8.2
+    "86adac77e1e4eac7090cbbe12386ad98a2b4124c": Idiom(_renew_if_positive, 2, "read write"),
+    "f335028e570b0f7f958d558097d9857b8dd9b09b": Idiom(partial(_extend, renew=_renew_if_positive), 2, "read write"),
     # node-redlock 1 to 3
     "862f31bf38e9b63ce28d6e9e5143551bb34ef981": Idiom(_set_if_absent, 2, "write"),
     "a7aba3bc5d6e99b3003da8b9d80a63b9f4092ecf": _RENEW,

@@ -2,6 +2,7 @@
 
 import asyncio
 from functools import partial
+from itertools import product
 from typing import Any
 
 import pytest
@@ -14,7 +15,8 @@ from kvstore.util.install_hints import install_command
 from tests.support.servers.redis_server import RedisFixture, error_text
 
 
-async def test_async_redis_py_lock_works(node: RedisFixture) -> None:
+async def test_async_redis_py_lock_works_without_lua(node: RedisFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lua, "is_installed", lambda: False)
     host, port = node.server.address
     async with redis.asyncio.Redis(host=host, port=port) as client, redis.asyncio.Redis(host=host, port=port) as other:
         async with client.lock("l", timeout=30) as lock:
@@ -39,6 +41,27 @@ async def test_async_redis_py_lock_works(node: RedisFixture) -> None:
             with pytest.raises(redis.exceptions.LockNotOwnedError):
                 await call()
         assert node.value(b"l") == b"theirs"
+
+
+@pytest.mark.parametrize("script", [Lock.LUA_EXTEND_SCRIPT, Lock.LUA_REACQUIRE_SCRIPT], ids=["extend", "reacquire"])
+async def test_redis_py_renewals_do_what_their_lua_does(node: RedisFixture, script: str) -> None:
+    conn = await node.connect()
+    for case in product(("mine", "theirs"), (-60_000, -10_000, 0, 10_000), ("0", "1")):
+        results = []
+        for text in (script, f"{script} "):  # the second has another SHA1, so it is interpreted
+            await conn.call("SET", "l", "mine", "EX", 30)
+            results.append((await conn.call("EVAL", text, 1, "l", *case), await conn.call("TTL", "l")))
+        assert results[0] == results[1], case
+
+
+async def test_lock_scripts_of_redis_py_up_to_8_1_work(node: RedisFixture) -> None:
+    conn = await node.connect()
+    await conn.call("SET", "l", "mine", "EX", 30)
+
+    assert await conn.call("EVALSHA", "a4e8783852e6b949f9ef3a97212805108459a890", 1, "l", "mine", 30_000, 0) == 1
+    assert await conn.call("TTL", "l") == 60
+    assert await conn.call("EVALSHA", "1cac51482acf5858da00f6d685d68f886cd6b6b2", 1, "l", "mine", 20_000) == 1
+    assert await conn.call("TTL", "l") == 20
 
 
 def use_blocking_lock(node: RedisFixture) -> None:

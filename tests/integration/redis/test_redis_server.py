@@ -294,6 +294,7 @@ async def test_monitoring_commands_report_true_values(node: RedisFixture) -> Non
     host, port = node.server.address
     async with redis.asyncio.Redis(host=host, port=port, db=2, client_name="web") as client:
         await client.set("k", "v" * 1_000)
+        errors_before = (await client.info())["errorstat_ERR"]["count"]  # redis-py asks for what Redis 7 lacks too
         with pytest.raises(redis.ResponseError):
             await client.incr("k")
         info = await client.info()
@@ -301,7 +302,7 @@ async def test_monitoring_commands_report_true_values(node: RedisFixture) -> Non
         assert await client.config_get("maxmemory") == {"maxmemory": str(node.store.data_bytes_max)}
 
     assert (info["used_memory"], info["maxmemory"]) == (node.store.machine.data_bytes, node.store.data_bytes_max)
-    assert (info["errorstat_ERR"], info["db2"]["keys"], info["loading"]) == ({"count": 1}, 1, 0)
+    assert (info["errorstat_ERR"], info["db2"]["keys"], info["loading"]) == ({"count": errors_before + 1}, 1, 0)
     assert [own[name] for name in ("name", "db", "laddr", "flags", "omem")] == ["web", 2, f"{host}:{port}", "N", 0]
     assert own["tot-mem"] == own["qbuf"] > 0
 
