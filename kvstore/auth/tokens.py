@@ -10,14 +10,13 @@ The expiry of a *sliding* token is postponed whenever it is used (`kvstore.node.
 clients expect. Its JSON is followed by a newline.
 """
 
-import base64
-import binascii
 import hmac
 import json
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvstore import limits
+from kvstore.util import base64url
 
 PREFIX: Final = "kvt1."
 _SLIDING_MARK: Final = b"\n"
@@ -49,8 +48,8 @@ def sign(token: ShortToken, keys: Sequence[tuple[int, bytes]]) -> str:
     payload = json.dumps([number, token.user, token.since, int(token.expires_s)]).encode()
     if token.sliding:
         payload += _SLIDING_MARK
-    body = PREFIX + _encode_base64(payload)
-    return f"{body}.{_encode_base64(_mac(secret, body))}"
+    body = PREFIX + base64url.encode(payload)
+    return f"{body}.{base64url.encode(_mac(secret, body))}"
 
 
 def read_token(text: str, keys: Sequence[tuple[int, bytes]]) -> ShortToken:
@@ -60,10 +59,10 @@ def read_token(text: str, keys: Sequence[tuple[int, bytes]]) -> ShortToken:
 
     body, _, mac = text.rpartition(".")
     try:
-        payload = _decode_base64(body.removeprefix(PREFIX))
+        payload = base64url.decode(body.removeprefix(PREFIX).encode())
         number, user, since, expires_s = json.loads(payload)
-        presented_mac = _decode_base64(mac)
-    except ValueError, binascii.Error, RecursionError, TypeError:
+        presented_mac = base64url.decode(mac.encode())
+    except ValueError, RecursionError, TypeError:
         raise BadToken("the token is malformed") from None
     if not (type(number) is type(since) is type(expires_s) is int and type(user) is str):
         raise BadToken("the token is malformed")
@@ -76,11 +75,3 @@ def read_token(text: str, keys: Sequence[tuple[int, bytes]]) -> ShortToken:
 
 def _mac(secret: bytes, body: str) -> bytes:
     return hmac.digest(secret, body.encode(), "sha256")
-
-
-def _encode_base64(data: bytes) -> str:
-    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
-
-
-def _decode_base64(text: str) -> bytes:
-    return base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
