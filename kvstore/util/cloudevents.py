@@ -24,6 +24,7 @@ _ATTRIBUTE: Final = re.compile(r"[a-z0-9]{1,64}")
 _PREFIX: Final = "ce-"
 _REQUIRED: Final = ("id", "source", "type")
 _YEAR_10000_MS: Final = 253_402_300_800_000  # the first time that `datetime` cannot express
+_DEPTH_MAX: Final = 900  # of nested JSON
 # Not escaped in a header: printable ASCII except space, double quote and percent.
 _SAFE: Final = "".join(chr(code) for code in range(0x21, 0x7F) if chr(code) not in '"%')
 
@@ -95,9 +96,18 @@ def _guess_content_type(data: bytes) -> str:
 def _parse_json(text: str | bytes) -> Any:
     """Parses strict JSON. Raises ValueError, also for NaN and infinities, and for nesting that is too deep."""
     try:
-        return json.loads(text, parse_constant=_reject_number, parse_float=_finite)
+        document = json.loads(text, parse_constant=_reject_number, parse_float=_finite)
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
+
+    # Python parses deeper documents than it can encode, and than most receivers can parse.
+    level = [document]
+    for _ in range(_DEPTH_MAX + 1):
+        containers = [each for each in level if isinstance(each, dict | list)]
+        if not containers:
+            return document
+        level = [child for each in containers for child in (each.values() if isinstance(each, dict) else each)]
+    raise ValueError("it is nested too deeply")
 
 
 def _reject_number(text: str) -> Any:

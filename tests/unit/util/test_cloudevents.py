@@ -9,8 +9,19 @@ from kvstore.util.cloudevents import NoCloudEvent, from_structured, of_event, to
 EVENT = {"specversion": "1.0", "id": "1", "source": "/shop", "type": "order"}
 
 
+def nested(depth: int) -> bytes:
+    return b'{"a":' * depth + b"1" + b"}" * depth
+
+
+def test_nested_json_stays_json_up_to_the_limit() -> None:
+    events = [of_event({"type": b"order", "data": nested(depth)}, "5-0", "s") for depth in (900, 901)]
+    assert [event.attributes["datacontenttype"] for event in events] == ["application/json", "text/plain"]
+
+
 @pytest.mark.parametrize(
-    "data", [b"[" * 100_000, b"NaN", b"[1e999]", b"no json"], ids=["too deep", "nan", "infinite", "text"]
+    "data",
+    [b"[" * 100_000, nested(45_000), b"NaN", b"[1e999]", b"no json"],
+    ids=["too deep", "too deep to encode", "nan", "infinite", "text"],
 )
 def test_non_json_data_is_not_labelled_as_json(data: bytes) -> None:
     event = of_event({"type": b"order", "data": data}, "5-0", "s")
@@ -35,10 +46,11 @@ def test_lone_surrogate_in_json_data_round_trips() -> None:
         json.dumps(EVENT | {"type": "\ud800"}).encode(),
         json.dumps(EVENT | {"data": "\ud800", "datacontenttype": "text/plain"}).encode(),
         json.dumps(EVENT).encode()[:-1] + b', "data": ' + b"[" * 100_000,
+        json.dumps(EVENT).encode()[:-1] + b', "data": %b}' % nested(45_000),
         json.dumps(EVENT).encode()[:-1] + b', "data": NaN}',
         b"[]",
     ],
-    ids=["surrogate in type", "surrogate in text", "too deep", "nan", "not an object"],
+    ids=["surrogate in type", "surrogate in text", "too deep", "too deep to encode", "nan", "not an object"],
 )
 def test_invalid_cloud_event_is_refused(document: bytes) -> None:
     with pytest.raises(NoCloudEvent):
