@@ -49,8 +49,8 @@ class ReliableStorage(RedisStorage):
     """huey's Redis storage with acknowledgements. The receipt of a job is the job's own data."""
 
     def __init__(self, name: str = "huey", *, visibility_timeout: float = 60, **options: Any) -> None:
-        if not hasattr(RedisStorage, "reserve"):
-            raise ConfigurationError("this version of huey does not acknowledge jobs: install 'huey>=3.5.5'")
+        if not hasattr(RedisStorage, "task_leases"):  # came with the third value of `reserve`
+            raise ConfigurationError("this version of huey is too old: install 'huey>=3.6.3'")
         if not isinstance(visibility_timeout, int | float) or not 1 <= visibility_timeout < math.inf:
             raise ConfigurationError(f"'visibility_timeout' is {visibility_timeout!r}: give 1 or more seconds")
 
@@ -63,16 +63,19 @@ class ReliableStorage(RedisStorage):
         self.checked_key = f"huey.checked.{self.name}"
         self._reserve_due = self.conn.register_script(_RESERVE_DUE)
 
-    def reserve(self) -> tuple[bytes | None, bytes | None]:
-        """Move the next job to the running jobs. If the reply is lost, the job is found there by its deadline."""
+    def reserve(self) -> tuple[bytes | None, bytes | None, None]:
+        """Move the next job to the running jobs. If the reply is lost, the job is found there by its deadline.
+
+        Returns the job, its receipt, and None, so that the job keeps its own number of retries.
+        """
         if not self.blocking:
             job = self.conn.lmove(self.queue_key, self.running_key, "RIGHT", "RIGHT")
-            return job, job
+            return job, job, None
         try:
             job = self.conn.blmove(self.queue_key, self.running_key, self.read_timeout, "RIGHT", "RIGHT")
         except exceptions.TimeoutError:
             job = None
-        return job, job
+        return job, job, None
 
     def reserve_due(self, timestamp: datetime) -> list[bytes]:
         """Move a batch of jobs from the schedule to the due jobs."""

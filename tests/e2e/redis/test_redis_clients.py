@@ -379,8 +379,7 @@ def test_lost_majority_gives_an_error_prefix_and_level_one_continues(cluster: Cl
     assert at_one.set("k", 3)
     assert at_one.get("k") == b"3"
     receipt = at_one.execute_command("KV.RECEIPT")
-    fields = at_one.execute_command("KV.RECEIPT", receipt)
-    assert dict(zip(fields[::2], fields[1::2], strict=True))[b"state"] == b"pending"
+    assert at_one.execute_command("KV.RECEIPT", receipt)[b"state"] == b"pending"
     with pytest.raises(redis.ResponseError, match="LEVELONE"):
         at_one.incr("k")
 
