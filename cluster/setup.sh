@@ -58,6 +58,7 @@ download_python() {
     if ! has_ensurepip "$python"; then
         install_debian python3 python3-venv || return 1
         python=/usr/bin/python3
+        is_new_enough "/usr/bin/python$version" && return 0 # it lacked only venv
     fi
 
     say "Python $version with venv was not found. Downloading it into $KV_PYTHONS ..."
@@ -77,7 +78,7 @@ find_python() {
     first_usable ${PYTHON:+"$PYTHON"} {/usr/bin/,/usr/local/bin/,}"python$version" && return 0
     first_usable "$KV_PYTHONS/cpython-$version".*/bin/python3 && return 0
     download_python "$version"
-    first_usable "$KV_PYTHONS/cpython-$version".*/bin/python3 python3 && return 0
+    first_usable "$KV_PYTHONS/cpython-$version".*/bin/python3 "/usr/bin/python$version" python3 python3.15 && return 0
 
     say "Install Python $version with its venv module, then run this again."
     return 1
@@ -86,6 +87,7 @@ find_python() {
 make_venv() {
     local python
     python=$(find_python) || return 1
+    [ ! -e "$KV_VENV" ] || say "The present .venv is broken, or its Python is too old. It is replaced."
     say "Making .venv with $("$python" --version 2>&1), $python (PYTHON=/path/to/python takes another) ..."
     "$python" -m venv --clear "$KV_VENV"
 }

@@ -37,9 +37,9 @@ _BOOTSTRAP: Final = (
     "from kvcluster.production.installer import session; session.serve()"
 )
 # Runs the script in `$0` with the first Python that has annotationlib, which came with 3.14. That version comes first,
-# because lz4 has no wheel for a newer one.
+# because lz4 has no wheel for a newer one. On some systems, the PATH of sudo lacks /usr/local/bin.
 _START_PYTHON: Final = (
-    "for python in python3.14 python3 python3.15; do "
+    "PATH=$PATH:/usr/local/bin; for python in python3.14 python3 python3.15; do "
     '$python -I -c "import annotationlib" 2>/dev/null && exec $python -I -c "$0"; done; '
     'echo "kvstore needs Python 3.14 or newer"'
 )
