@@ -41,6 +41,7 @@ from kvjepsen.odds.trials.verification import verify_in_flight
 from kvjepsen.run.ledger import Ledger, RecordingClient, audit_by_range
 from kvjepsen.run.observer import NotConverged, wait_converged
 from kvstore.errors import KvError, LocalError
+from kvstore.util.file_status import exists
 from kvstore.util.shell import shell_line
 from kvstore.util.tasks import Tasks
 
@@ -312,7 +313,7 @@ def main(directory: Path) -> None:
     """
     started_at = time.monotonic()
     try:
-        if (directory / FILE_NAME).exists():
+        if exists(directory / FILE_NAME):
             _check_nodes(directory)
             output.message(f"reusing the cluster in {directory}; its other keys are kept")
         cluster = bring_up(directory, NODES, env=election_settings())  # the trials wait for these timeouts

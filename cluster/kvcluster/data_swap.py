@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from kvcluster.topology import Topology
 from kvstore.storage.disk import OsDisk
 from kvstore.util.atomic_file import write_atomically
+from kvstore.util.file_status import exists
 
 _RECORD_FILE: Final = ".swap"
 _NEW_DIR: Final = "data.new"
@@ -59,7 +60,7 @@ def commit(topology: Topology, source: str) -> Swap:
 
 def is_unfinished(topology: Topology) -> bool:
     """Whether a swap is committed, and some node still lacks its new directory."""
-    return recorded(topology) is not None and any(new_dir(topology, name).exists() for name in topology.names)
+    return recorded(topology) is not None and any(exists(new_dir(topology, name)) for name in topology.names)
 
 
 def finish(topology: Topology) -> None:
@@ -69,8 +70,8 @@ def finish(topology: Topology) -> None:
 
     for name in topology.names:
         data_dir = topology.data_dir(name)
-        if new_dir(topology, name).exists():
-            if data_dir.exists():
+        if exists(new_dir(topology, name)):
+            if exists(data_dir):
                 data_dir.rename(data_dir.with_name(swap.replaced))
             new_dir(topology, name).rename(data_dir)
             OsDisk().sync_dir(str(topology.home(name)))

@@ -8,6 +8,8 @@ import os
 from pathlib import Path
 from typing import Final, Literal
 
+from kvstore.util.file_status import exists
+
 FILE_NAME: Final = "cluster.json"
 DIRECTORY_VARIABLE: Final = "KV_CLUSTER_DIR"
 DEFAULT_DIRECTORY: Final = Path("kv-cluster")
@@ -43,6 +45,6 @@ def local_folder(*, or_quickstart: bool = True) -> Path:
 
 def has_only_quickstart() -> bool:
     """Whether ./kv-quickstart has a cluster, while ./kv-cluster has none and KV_CLUSTER_DIR is not set."""
-    if os.environ.get(DIRECTORY_VARIABLE) or (DEFAULT_DIRECTORY / FILE_NAME).exists():
+    if os.environ.get(DIRECTORY_VARIABLE) or exists(DEFAULT_DIRECTORY / FILE_NAME):
         return False
     return kind_of(QUICKSTART_DIRECTORY) == "local"

@@ -28,6 +28,7 @@ from kvcluster.topology import (
 )
 from kvstore.tls import authority
 from kvstore.util import secret_files
+from kvstore.util.file_status import exists, is_dir, is_file
 
 NODES_DEFAULT: Final = 3
 _START_ATTEMPTS: Final = 3
@@ -91,7 +92,7 @@ def add_node(cluster: Cluster, candidates: Iterable[str]) -> str:
             raise BadClusterDirectory(f"the name {name!r} is reserved; choose another")
         if name is None:
             raise BadClusterDirectory(f"that name is taken in {directory}; choose another")
-        if topology.has_data(name) or topology.home(name).is_file():
+        if topology.has_data(name) or is_file(topology.home(name)):
             raise BadClusterDirectory(f"{directory} holds {name}, which is not one of its nodes; move it away first")
 
         model = topology.nodes[0]
@@ -112,7 +113,7 @@ def delete_node(cluster: Cluster, name: str) -> None:
 
         digests = list(topology.certificate_digests)
         for path in topology.tls.node(name) if topology.tls else ():
-            if path.exists() and (digest := _digest(path)) in digests:
+            if exists(path) and (digest := _digest(path)) in digests:
                 path.unlink()
                 digests.remove(digest)
 
@@ -135,7 +136,7 @@ def destroy(directory: Path, *, keep: bool = False) -> None:
 
     Unlike `purge`, this also deletes certificates that were replaced, and foreign files in the processes' folders.
     """
-    if (directory / FILE_NAME).exists():
+    if exists(directory / FILE_NAME):
         cluster = Cluster.open(directory)
         for name in cluster.topology.processes:
             cluster.kill(name)
@@ -148,7 +149,7 @@ def destroy(directory: Path, *, keep: bool = False) -> None:
 
 
 def _remove_if_empty(directory: Path) -> None:
-    if not directory.is_dir():
+    if not is_dir(directory):
         return
     secret_files.remove_stale_marks(directory)
     is_made_by_user = directory.is_symlink() or directory.samefile(".")
@@ -170,7 +171,7 @@ def _open_or_create(
 ) -> tuple[Cluster, bool]:
     """The cluster in `directory`, and whether this call created it."""
     with lock_directory(directory):
-        if (directory / FILE_NAME).exists():
+        if exists(directory / FILE_NAME):
             cluster = Cluster.open(directory, progress, env, program)
             _check_has_features(directory, cluster.topology, nodes, proxy=proxy, redis=redis, etcd=etcd, tls=tls)
             return cluster, False
@@ -239,7 +240,7 @@ def _make_node_certificate(node: NodeSpec) -> tuple[str, ...]:
 
     An existing certificate is kept and used: it is the user's own, or that of an earlier node with this name.
     """
-    if node.tls is None or all(path.exists() for path in node.tls.node(node.name)):
+    if node.tls is None or all(exists(path) for path in node.tls.node(node.name)):
         return ()
     authority.make_node(node.tls.directory, node.name)
     return tuple(map(_digest, node.tls.node(node.name)))

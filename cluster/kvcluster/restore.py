@@ -17,6 +17,7 @@ from kvstore.node.base.directory import Bootstrap
 from kvstore.node.recovery import new_cluster
 from kvstore.storage.backup_files import BackupDisk
 from kvstore.storage.disk import OsDisk
+from kvstore.util.file_status import exists
 from kvstore.util.plurals import plural
 
 
@@ -44,7 +45,7 @@ def restore(
             confirm()
         swap = _replace_data(cluster, path, source, vault, without_auth=without_auth)
 
-    if any((cluster.topology.home(name) / swap.replaced).exists() for name in cluster.topology.names):
+    if any(exists(cluster.topology.home(name) / swap.replaced) for name in cluster.topology.names):
         cluster.report(f"the former data is in {cluster.topology.home('*') / swap.replaced}")
     startup.up(cluster, timeout_s)
 

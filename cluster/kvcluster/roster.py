@@ -14,6 +14,7 @@ from kvcluster.taken_ports import advise_on_taken_port, taken_ports
 from kvcluster.topology import Topology
 from kvstore.model.member_health import LOST_DATA, REMOVED_FROM_CLUSTER
 from kvstore.model.membership import majority
+from kvstore.util.file_status import exists
 
 Condition = State | Literal["stopped"]
 Change = Literal["add", "remove"]
@@ -130,13 +131,13 @@ class Roster:
         topology = self.topology
         if self.conditions[name] == "running" or name not in self.voters or topology.has_data(name):
             return False
-        if topology.data_dir(name).is_symlink() and not topology.data_dir(name).exists():
+        if topology.data_dir(name).is_symlink() and not exists(topology.data_dir(name)):
             return False  # its disk may only be unmounted
 
         # A founder that has never started has no data either.
         if self._newest_view is not _NO_MEMBERS:
             return bool(self._newest_view["term"])  # the first election needed all founders
-        return topology.log_path(name).exists() and any(map(topology.has_data, topology.names))
+        return exists(topology.log_path(name)) and any(map(topology.has_data, topology.names))
 
     @property
     def down(self) -> list[str]:
@@ -201,7 +202,7 @@ class Roster:
         stop = f"stop {name}, " if self.conditions[name] == "running" else ""
         data_dir = self.topology.data_dir(name)
         # A start without data makes a new directory, and `mv` would put the old one inside it.
-        place = f"in place of the new {data_dir}" if data_dir.exists() else f"as {data_dir}"
+        place = f"in place of the new {data_dir}" if exists(data_dir) else f"as {data_dir}"
         start = cluster_command(self.topology.directory, "up", name)
         advise(error, f"if its data was only moved, {stop}put it back {place}; then: {start}")
 

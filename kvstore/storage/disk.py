@@ -18,7 +18,7 @@ from queue import SimpleQueue
 from typing import Final, Protocol
 
 from kvstore import limits
-from kvstore.util import file_calls
+from kvstore.util import file_calls, file_status
 
 # A larger file that was removed is closed in a thread.
 CLOSE_IN_PLACE_BYTES_MAX: Final = limits.SEGMENT_BYTES
@@ -166,7 +166,7 @@ class OsDisk:
         return OsFile(os.open(path, flags, 0o600))
 
     def exists(self, path: str) -> bool:
-        return Path(path).exists()
+        return file_status.exists(path)
 
     def list(self, directory: str) -> builtins.list[str]:
         return sorted(os.listdir(directory))

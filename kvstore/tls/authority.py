@@ -23,6 +23,7 @@ from kvstore import limits
 from kvstore.errors import LocalError
 from kvstore.util import secret_files
 from kvstore.util.atomic_file import write_atomically
+from kvstore.util.file_status import exists
 from kvstore.util.shell import shell_line
 from kvstore.util.text_files import ascii_of
 
@@ -275,7 +276,7 @@ def _check_days(days: int) -> None:
 
 
 def _refuse_to_overwrite(force: bool, *files: Path) -> None:
-    existing = [str(file) for file in files if file.exists()]
+    existing = [str(file) for file in files if exists(file)]
     if existing and not force:
         raise CertError(f"{' and '.join(existing)} are there already; --force replaces them")
 

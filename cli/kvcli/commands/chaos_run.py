@@ -21,6 +21,7 @@ from kvcli.help.usage_errors import did_you_mean
 from kvcli.options import given_endpoints, global_options, output_mode, settings
 from kvcli.output import Mode
 from kvcli.parsing.seconds import Seconds
+from kvstore.util.file_status import exists
 from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
@@ -406,13 +407,13 @@ def _plan(scenario: str | None, options: dict[str, Any]) -> Plan:
 def _folder(out: Path | None, seed: int) -> Path:
     """A new or empty directory: earlier results are never overwritten."""
     if out is not None:
-        if out.exists() and any(out.iterdir()):
+        if exists(out) and any(out.iterdir()):
             raise click.UsageError(f"Directory '{out}' is not empty. Choose another with --out.")
         return out
 
     number = 1
     folder = Path(f"chaos-{seed}")
-    while folder.exists():
+    while exists(folder):
         number += 1
         folder = Path(f"chaos-{seed}-{number}")
     return folder

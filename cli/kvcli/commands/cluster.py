@@ -29,6 +29,7 @@ from kvcluster import folders
 from kvcluster.advice import advise, cluster_command
 from kvstore import limits
 from kvstore.errors import LocalError
+from kvstore.util.file_status import exists
 from kvstore.util.shell import shell_line
 
 if TYPE_CHECKING:
@@ -334,7 +335,7 @@ def down(names: tuple[str, ...], directory: Path | None, purge: bool) -> None:
         if local_cluster.topology.tls is not None:
             homes.append(local_cluster.topology.tls.directory)
         for home in homes:
-            if home.exists():
+            if exists(home):
                 output.message(f"{directory / home.name} is kept, because it holds other files")
     else:
         advice = f"the data is kept in {quoted_dir}: kv cluster up --dir {quoted_dir} starts it again"
@@ -346,7 +347,7 @@ def down(names: tuple[str, ...], directory: Path | None, purge: bool) -> None:
 def _open_to_stop(directory: Path) -> Cluster:
     from kvcluster.topology import BadClusterDirectory
 
-    if (directory / folders.FILE_NAME).exists():
+    if exists(directory / folders.FILE_NAME):
         return open_cluster(directory)
 
     error = BadClusterDirectory(f"{directory} holds no cluster; nothing was stopped or deleted. Check --dir.")

@@ -19,6 +19,7 @@ from kvcli.options import given_endpoints, global_options, output_mode, settings
 from kvcli.output import Mode
 from kvcli.parsing.seconds import Seconds
 from kvcluster import folders
+from kvstore.util.file_status import exists
 
 if TYPE_CHECKING:
     from kvcluster.members import Connect
@@ -125,7 +126,7 @@ def _local_directory(given: Path | None, name: str | None) -> Path | None:
     from kvcluster.topology import Topology
 
     if given is not None:
-        is_missing = not (given / folders.FILE_NAME).exists()
+        is_missing = not exists(given / folders.FILE_NAME)
         return given if folders.kind_of(given) == "local" or (is_missing and _is_local_name(name)) else None
 
     # An operator who means a cluster on hosts may stand in a clone, so the quick start's cluster is never guessed.

@@ -19,6 +19,7 @@ from kvcli.parsing.seconds import Seconds
 from kvstore import limits
 from kvstore.model.auth import CONSUME, DELETE, LEASE, PUBLISH, READ, ROOT, SUBSCRIBE, WATCH, WRITE, is_name, verb_names
 from kvstore.model.primitives import database_prefix
+from kvstore.util.file_status import exists
 from kvstore.util.shell import shell_line
 
 if TYPE_CHECKING:
@@ -135,7 +136,7 @@ def admit(name: str, out: Path | None, redis_db: tuple[int, ...], yes: bool, **p
     if not is_enforced:
         output.warn("authentication is off, so every client may do everything. To turn it on: kv auth enable")
 
-    has_password = (folder / application_profile.PASSWORD).exists()
+    has_password = exists(folder / application_profile.PASSWORD)
     profile = application_profile.write(folder, name, settings()) if has_password else None
     if settings().output is Mode.JSON:
         output.write_json({"user": name, "role": role, "profile": str(profile) if profile else None})

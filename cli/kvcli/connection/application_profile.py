@@ -10,6 +10,7 @@ import click
 from kvcli.connection.settings import Settings
 from kvstore.util import secret_files
 from kvstore.util.atomic_file import write_atomically
+from kvstore.util.file_status import exists
 
 PROFILE: Final = "client.toml"
 PASSWORD: Final = "password"
@@ -22,10 +23,10 @@ def check_folder(folder: Path, user: str, settings: Settings, *, is_new_user: bo
     password = folder / PASSWORD
     ca = folder / _CA
 
-    old_profile = profile.read_text(errors="replace") if profile.exists() else ""
-    if profile.exists() and _line("user", user) not in old_profile:
+    old_profile = profile.read_text(errors="replace") if exists(profile) else ""
+    if exists(profile) and _line("user", user) not in old_profile:
         raise click.UsageError(f"{profile} is the profile of another user. Give another --out.")
-    if not is_new_user and not password.exists():
+    if not is_new_user and not exists(password):
         return  # without a password, nothing is written
 
     # Files that the user's profile already names may be replaced.
@@ -35,12 +36,12 @@ def check_folder(folder: Path, user: str, settings: Settings, *, is_new_user: bo
             _require_absent(password)
 
     new_ca = _ca_certificate(settings)
-    if _line("cacert", _CA) not in old_profile and ca.exists() and new_ca not in (None, ca.read_bytes()):
+    if _line("cacert", _CA) not in old_profile and exists(ca) and new_ca not in (None, ca.read_bytes()):
         _require_absent(ca)
 
 
 def _require_absent(path: Path) -> None:
-    if path.exists():
+    if exists(path):
         raise click.UsageError(f"{path} would be replaced. Move it away, or give another --out.")
 
 

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from kvstore.util.file_status import is_file
+
 if TYPE_CHECKING:
     from pathlib import Path
 
@@ -75,4 +77,4 @@ def cluster_directory() -> Path | None:
     from kvstore.config.loading import FILE_ENV
 
     profile = os.path.expanduser(os.environ.get(FILE_ENV, ""))
-    return Path(profile).parent if profile and Path(profile).with_name(PLAN_FILE).is_file() else None
+    return Path(profile).parent if profile and is_file(Path(profile).with_name(PLAN_FILE)) else None

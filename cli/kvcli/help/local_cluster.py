@@ -9,6 +9,7 @@ from kvcli import output
 from kvcluster import folders
 from kvcluster.advice import advise, cluster_command
 from kvstore.errors import LocalError
+from kvstore.util.file_status import exists
 
 if TYPE_CHECKING:
     from kvcluster.supervisor import Cluster
@@ -44,7 +45,7 @@ def open_cluster(directory: Path, env: Mapping[str, str] | None = None) -> Clust
     try:
         return Cluster.open(directory, output.message, env or {})
     except BadClusterDirectory as error:
-        if not (directory / folders.FILE_NAME).exists():  # otherwise 'up' would not help
+        if not exists(directory / folders.FILE_NAME):  # otherwise 'up' would not help
             advise(advise_quickstart(error), "to start one", cluster_command(directory, "up"))
         raise
 

@@ -30,6 +30,7 @@ from kvcluster.production.wheel import Software
 from kvstore.config import summary
 from kvstore.model.results import ClusterView
 from kvstore.tls.authority import read_certificates
+from kvstore.util.file_status import exists
 
 # The kinds of entries that a restore changes.
 _RESTORED: Final = (CLUSTER, "member", "setting", "certificate")
@@ -48,7 +49,7 @@ def adopt(path: Path, addresses: Sequence[str], hosts: Hosts, report: Report) ->
     """
     survey = _Survey(hosts, report)
     survey.start_at(addresses)
-    if (path / PLAN_FILE).exists() or (path / HISTORY_FILE).exists():
+    if exists(path / PLAN_FILE) or exists(path / HISTORY_FILE):
         history = survey.history()
         token = survey.own_nodes()[0].inventory.token
         directory = Directory.open_for_update(path, history, token)

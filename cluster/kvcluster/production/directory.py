@@ -46,6 +46,7 @@ from kvstore.model.results import ClusterView
 from kvstore.tls import authority
 from kvstore.util import secret_files
 from kvstore.util.atomic_file import replacing, write_atomically
+from kvstore.util.file_status import exists
 from kvstore.util.shell import shell_line
 from kvstore.util.tasks import Tasks
 
@@ -108,9 +109,9 @@ class Directory:
     @classmethod
     def create(cls, path: Path, plan: Plan) -> Directory:
         """Create a directory with a new CA. Raises PlanError, CertError, OSError."""
-        if (path / PLAN_FILE).exists():
+        if exists(path / PLAN_FILE):
             raise PlanError(f"{path} already belongs to a cluster; give another --dir")
-        if path.exists() and any(path.iterdir()):
+        if exists(path) and any(path.iterdir()):
             raise PlanError(f"{path} is not empty; remove it, or give another --dir")
 
         directory = cls(path, plan)
@@ -145,7 +146,7 @@ class Directory:
 
         if plan is None:
             directory.plan = entries.to_plan(entries.common_base(directory.history, recorded), token)
-        if not directory.ca_file.exists():
+        if not exists(directory.ca_file):
             directory.set_authorities(entries.to_authorities(directory.history.entries()))
         return directory
 
@@ -156,7 +157,7 @@ class Directory:
         previous = self.previous_software
         if previous is not None and previous.digest != entries.previous_software(self.history):
             self.previous_software = None
-        if self._history_file.exists() and not self._state_file.exists():
+        if exists(self._history_file) and not exists(self._state_file):
             # Any member may have been installed, and must not be started a second time without its data.
             self.state.installed = entries.data_ids(self.history)
 
@@ -287,7 +288,7 @@ class Directory:
 
     def has_key_pair(self, stem: str) -> bool:
         """Whether the directory has both the certificate and the key of `node-NAME` or `client-NAME`."""
-        return all(path.exists() for path in authority.paths(self._ca, stem))
+        return all(exists(path) for path in authority.paths(self._ca, stem))
 
     def renewal_advice(self, user: str) -> str:
         """How to renew a client's certificate."""
@@ -467,7 +468,7 @@ class Directory:
 
         restore = self.state.restore if self._needs_backup(member) else None
         if restore is not None:
-            if not self._backup.exists():
+            if not exists(self._backup):
                 raise PlanError(f"{self._backup} is missing; repeat: kv cluster restore BACKUP")
             certificate_and_key = authority.paths(self._ca, f"client-{METRICS_USER}")
             files[manifest.METRICS_CLIENT_FILE] = b"".join(path.read_bytes() for path in certificate_and_key)
@@ -503,7 +504,7 @@ class Directory:
         cluster runs on `hosts`, or on the current hosts if `hosts` is empty. The previous plan file is copied, and the
         path of that copy is returned.
         """
-        if self.state.restore is None and self._backup.exists():
+        if self.state.restore is None and exists(self._backup):
             raise PlanError(f"{self._backup} would be replaced, and deleted after the restore; rename it first")
 
         former_members = self.plan.members
@@ -562,7 +563,7 @@ class Directory:
 
         targets = [{"targets": [str(self.plan.address(name, "http")) for name in self.plan.members]}]
         _write_file(folder / "kvstore-targets.json", json.dumps(targets).encode() + b"\n", 0o644)
-        if not self.prometheus.exists():  # the operator adds an Alertmanager to it
+        if not exists(self.prometheus):  # the operator adds an Alertmanager to it
             _write_file(self.prometheus, _PROMETHEUS_CONFIG.encode(), 0o644)
 
 
@@ -593,7 +594,7 @@ def _read_file[T](path: Path, kind: type[T], known_format: int | None) -> T | No
 
 
 def _read_certificates(path: Path) -> list[authority.Certificate]:
-    if not path.exists():
+    if not exists(path):
         raise PlanError(f"{path} is missing. To fetch it from the hosts: kv cluster adopt HOST")
     certificates = authority.read_certificates(path.read_text(errors="replace"))
     if not certificates:

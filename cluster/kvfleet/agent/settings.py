@@ -28,6 +28,7 @@ from kvfleet.registry.rows import Check, ServiceInstance, validate_service_name
 from kvstore.config import Address, parse_address
 from kvstore.errors import BadRequest
 from kvstore.util import env_files
+from kvstore.util.file_status import is_file
 from kvstore.util.text_files import NotText, read_text
 
 _DEFAULT_LISTEN: Final = "127.0.0.1:8490"
@@ -203,7 +204,7 @@ def _procfile_services(path: str) -> dict[str, LocalService]:
     directory = os.path.dirname(os.path.abspath(path))
     env_file = Path(directory, ".env")
     # The file is read at every start, so a password such as pa$word, which honcho takes as text, must not stop it.
-    env = env_files.read(env_file, bare_dollars=True) if env_file.is_file() else {}
+    env = env_files.read(env_file, bare_dollars=True) if is_file(env_file) else {}
     first_port = env.pop("PORT", "")
 
     services: dict[str, LocalService] = {}

@@ -22,6 +22,7 @@ from kvfleet.build import installers, markers
 from kvfleet.build.installers import PYTHON, CannotInstall, without_credentials
 from kvfleet.process.program import User
 from kvstore.util.atomic_file import write_atomically
+from kvstore.util.file_status import exists, is_dir, is_file
 
 __all__ = ["BUNDLE_URL_PREFIX", "PYTHON", "CannotInstall", "Environment", "Environments", "lock", "resolve"]
 
@@ -91,7 +92,7 @@ def _local_file(url: str) -> Path | None:
     """The local file that a URL names; None for a directory or a remote URL."""
     parts = urlsplit(url)
     path = Path(unquote(parts.path))
-    return path if parts.scheme == "file" and path.is_file() else None
+    return path if parts.scheme == "file" and is_file(path) else None
 
 
 class Environment(NamedTuple):
@@ -158,7 +159,7 @@ class Environments:
     def _caches_may_be_damaged(self) -> bool:
         """Whether the host went down before the caches were synced. uv would install their empty files unchecked."""
         unsynced = self._directory / _UNSYNCED_FILE
-        return unsynced.exists() and unsynced.read_text() != processes.boot_id()
+        return exists(unsynced) and unsynced.read_text() != processes.boot_id()
 
     def _free_bytes(self) -> int:
         return shutil.disk_usage(self._directory).free
@@ -234,7 +235,7 @@ class Environments:
         venvs = {
             path
             for path in self._directory.iterdir()
-            if path.is_dir() and not path.name.startswith((_CACHE_DIR_PREFIX, _PYTHON_DOWNLOADS_DIR_PREFIX))
+            if is_dir(path) and not path.name.startswith((_CACHE_DIR_PREFIX, _PYTHON_DOWNLOADS_DIR_PREFIX))
         }
         incomplete = venvs - {path.parent for path in ready_files}
         for venv in (*unused[limits.FLEET_ENVIRONMENTS_KEPT :], *incomplete):

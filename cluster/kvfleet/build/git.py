@@ -9,6 +9,7 @@ from urllib.parse import parse_qs, urlsplit
 
 from kvfleet.build import installers
 from kvfleet.build.installers import CannotInstall
+from kvstore.util.file_status import exists, is_dir
 
 
 async def git(folder: Path, *arguments: str) -> str:
@@ -24,7 +25,7 @@ async def work_tree_root(folder: Path) -> Path | None:
     try:
         return Path((await git(folder, "rev-parse", "--show-toplevel")).removesuffix("\n"))
     except CannotInstall:
-        if (folder / ".git").exists():  # without git, ignored files would be shipped, and they may be secret
+        if exists(folder / ".git"):  # without git, ignored files would be shipped, and they may be secret
             raise
         return None
 
@@ -78,9 +79,9 @@ class Repository(NamedTuple):
         await git(folder, "clone", "--quiet", "--", self.url, ".")
         if self.reference:
             await git(folder, "checkout", "--quiet", self.reference, "--")
-        if (folder / ".gitmodules").exists():
+        if exists(folder / ".gitmodules"):
             await git(folder, "submodule", "update", "--quiet", "--init", "--recursive")
 
-        if not (folder / self.subdirectory).is_dir():
+        if not is_dir(folder / self.subdirectory):
             raise CannotInstall(f"the repository has no folder {self.subdirectory!r}")
         return folder / self.subdirectory

@@ -10,6 +10,7 @@ from packaging.dependency_groups import resolve_dependency_groups
 from kvfleet.build import installers, requirements_files
 from kvfleet.build.installers import CannotInstall
 from kvfleet.build.project import Project, read_text, read_toml
+from kvstore.util.file_status import is_file
 
 LOCK_FILE_NAMES: Final = ("uv.lock", "poetry.lock", "pylock.toml", "requirements.txt", "Pipfile.lock")
 
@@ -37,7 +38,7 @@ async def read(project: Project, groups: Sequence[str] = ()) -> Dependencies:
     """
     # A member of a uv workspace uses only the workspace's uv.lock.
     candidates = LOCK_FILE_NAMES if project.root == project.folder else ("uv.lock",)
-    name = next((candidate for candidate in candidates if (project.root / candidate).is_file()), "")
+    name = next((candidate for candidate in candidates if is_file(project.root / candidate)), "")
     try:
         return await _read(project, name, groups)
     except (KeyError, TypeError, AttributeError, ValueError, ExceptionGroup) as error:
@@ -88,7 +89,7 @@ def _check_needs_no_lock_file(project: Project) -> None:
     poetry_only = bool(poetry_dependencies) and not project.is_package
     if poetry_only or project.table("tool", "poetry").get("source"):
         raise CannotInstall("the project has dependencies for Poetry, but no poetry.lock: run 'poetry lock'")
-    if (project.folder / "Pipfile").is_file():
+    if is_file(project.folder / "Pipfile"):
         raise CannotInstall("the project has a Pipfile, but no Pipfile.lock: run 'pipenv lock'")
     if "dependencies" in project.table("project").get("dynamic", ()) and not project.is_package:
         raise CannotInstall("the project's dependencies are dynamic, but it has no [build-system] that computes them")

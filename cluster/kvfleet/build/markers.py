@@ -8,12 +8,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from kvstore.util.file_status import exists
+
 READY_FILE: Final = "ready"
 
 
 def is_complete(directory: Path) -> bool:
     """Whether `directory` has been marked as complete."""
-    return (directory / READY_FILE).exists()
+    return exists(directory / READY_FILE)
 
 
 async def mark_complete(directory: Path) -> None:

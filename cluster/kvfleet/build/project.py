@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from kvfleet.build.installers import CannotInstall
+from kvstore.util.file_status import is_file
 from kvstore.util.text_files import NotText, text_of
 
 
@@ -38,7 +39,7 @@ class Project(NamedTuple):
         declared = self.table("tool", "uv").get("package", self.table("tool", "poetry").get("package-mode"))
         if declared is not None:
             return bool(declared)
-        return "build-system" in self.pyproject or (self.folder / "setup.py").is_file()
+        return "build-system" in self.pyproject or is_file(self.folder / "setup.py")
 
 
 def read_text(path: Path) -> str:
@@ -58,7 +59,7 @@ def read_toml(path: Path) -> dict[str, Any]:
 
 
 def _pyproject(folder: Path) -> dict[str, Any]:
-    return read_toml(folder / "pyproject.toml") if (folder / "pyproject.toml").is_file() else {}
+    return read_toml(folder / "pyproject.toml") if is_file(folder / "pyproject.toml") else {}
 
 
 def _table(document: dict[str, Any], *names: str) -> dict[str, Any]:

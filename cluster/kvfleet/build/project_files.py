@@ -13,6 +13,7 @@ from typing import Final
 from kvfleet.build import git
 from kvfleet.build.installers import CannotInstall
 from kvstore.util import secret_files
+from kvstore.util.file_status import exists, is_dir, is_file
 
 # Never shipped: secrets, and what belongs to one machine. Without git, also what it would usually ignore.
 _NEVER_SHIPPED_PATTERNS: Final = (".env", ".env.*", ".envrc", ".git", ".venv", "__pycache__")
@@ -36,9 +37,9 @@ async def shipped_files(folder: Path, *, tracked_only: bool = False) -> list[str
             continue
         if path.is_symlink() and not path.resolve().is_relative_to(folder):
             raise CannotInstall(f"{name!r} is a link that leads out of the project: ignore it in git, or copy the file")
-        if path.is_file():
+        if is_file(path):
             names.append(name)
-        elif path.is_dir() and not folder.is_relative_to(path.resolve()):  # a submodule, or a link to a folder
+        elif is_dir(path) and not folder.is_relative_to(path.resolve()):  # a submodule, or a link to a folder
             inner_names = await shipped_files(path.resolve(), tracked_only=tracked_only)
             names += [f"{name}/{inner_name}" for inner_name in inner_names]
     return names
@@ -92,11 +93,11 @@ def included_files(folder: Path, patterns: Sequence[str]) -> list[str]:
         except ValueError as error:
             raise CannotInstall(f"include: {pattern!r}: {error}") from None
 
-        files = [path for path in paths if path.is_file()]
+        files = [path for path in paths if is_file(path)]
         files += [
             path / name
             for path in paths
-            if path.is_dir()
+            if is_dir(path)
             for name in _list_files(path.resolve(), _NEVER_SHIPPED_PATTERNS)
         ]
 
@@ -135,7 +136,7 @@ def _copy_file_or_link(path: Path, root: Path, copy: Path) -> None:
     copy.parent.mkdir(parents=True, exist_ok=True)
     if path.resolve().is_relative_to(root) and path.is_symlink() and not path.readlink().is_absolute():
         copy.symlink_to(path.readlink())  # a relative link within `root` works in the copy too
-    elif path.is_file():
+    elif is_file(path):
         shutil.copy(path, copy)
     else:
         copy.symlink_to(path.resolve())
@@ -145,9 +146,9 @@ async def _repository_files(folder: Path, *, tracked_only: bool = False) -> list
     """The files and links of a repository, including those of its submodules."""
     names = []
     for name in await (git.tracked_files if tracked_only else git.unignored_files)(folder):
-        if (path := folder / name).is_symlink() or path.is_file():
+        if (path := folder / name).is_symlink() or is_file(path):
             names.append(name)
-        elif (path / ".git").exists():
+        elif exists(path / ".git"):
             names += [f"{name}/{inner_name}" for inner_name in await _repository_files(path, tracked_only=tracked_only)]
     return names
 
@@ -161,8 +162,8 @@ def _list_files(folder: Path, skipped: Sequence[str]) -> list[str]:
     for root, folders, files in os.walk(folder):
         allowed = {name for name in (*folders, *files) if not any(fnmatch(name, pattern) for pattern in skipped)}
         # `os.walk` enters only the folders that stay in this list. pyvenv.cfg marks a virtual environment.
-        folders[:] = [name for name in folders if name in allowed and not Path(root, name, "pyvenv.cfg").exists()]
+        folders[:] = [name for name in folders if name in allowed and not exists(Path(root, name, "pyvenv.cfg"))]
         paths = [Path(root, name) for name in files if name in allowed]
-        inside = [path for path in paths if path.is_file() and path.resolve().is_relative_to(folder)]
+        inside = [path for path in paths if is_file(path) and path.resolve().is_relative_to(folder)]
         names += [path.relative_to(folder).as_posix() for path in inside]
     return names

@@ -10,6 +10,7 @@ from packaging.specifiers import InvalidSpecifier, SpecifierSet
 from kvfleet.build import git, installers
 from kvfleet.build.installers import PYTHON, CannotInstall
 from kvfleet.build.project import read_text
+from kvstore.util.file_status import is_file
 
 _PINNED_VERSION: Final = re.compile(r"(?m)^[ \t]*[\w@-]*?(3\.\d+)")
 _MINOR_VERSIONS: Final = range(8, 30)
@@ -22,7 +23,7 @@ async def pinned_version(folder: Path) -> str:
     """
     work_tree = await git.work_tree_root(folder)
     for directory in (folder, *folder.parents):
-        if (file := directory / ".python-version").is_file():
+        if is_file(file := directory / ".python-version"):
             match = _PINNED_VERSION.search(read_text(file))
             return match[1] if match else ""
         if directory == work_tree:

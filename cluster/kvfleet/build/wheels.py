@@ -23,6 +23,7 @@ from kvfleet.build.git import Repository
 from kvfleet.build.installers import CannotInstall, without_credentials
 from kvfleet.build.project import Project
 from kvfleet.build.requirements_files import expand_variables
+from kvstore.util.file_status import exists, is_file
 
 # As in pip, a path begins with a dot, contains a slash, names an archive, or follows -e.
 _DIRECT_REFERENCE: Final = re.compile(
@@ -115,9 +116,9 @@ class Wheels:
         if origin.startswith("git+"):
             return await Repository.parse(origin).clone(self._scratch)
         path = Path(origin)
-        if not path.exists():
+        if not exists(path):
             raise CannotInstall(f"the project requires {origin}, which does not exist")
-        if path.is_file():
+        if is_file(path):
             return path
 
         await project_files.refuse_untracked_sources(path, self._included)

@@ -19,6 +19,7 @@ from kvfleet.build.installers import CannotInstall, without_credentials
 from kvfleet.build.project import Project
 from kvfleet.build.wheels import Wheels, required_python
 from kvfleet.deploy.releases import package_name
+from kvstore.util.file_status import is_dir, is_file
 
 
 class Code(NamedTuple):
@@ -64,12 +65,12 @@ async def build(source: str, python: str = "", *, groups: Sequence[str] = (), in
     with TemporaryDirectory(prefix="kv-deploy-") as temporary:
         scratch = Path(temporary).resolve()
         path = await Repository.parse(source).clone(scratch) if "git+" in source else Path(source).resolve()
-        if path.is_dir():
+        if is_dir(path):
             return await _build_from_project(
                 Project.load(path.resolve()), source_name(source), scratch, python, groups, include
             )
 
-        if path.suffix != ".whl" or not path.is_file():
+        if path.suffix != ".whl" or not is_file(path):
             raise CannotInstall(f"{without_credentials(source)!r} is not a folder, wheel or git URL (git+https://...)")
         if groups or include:
             raise CannotInstall("'groups' and 'include' are for a folder or a repository, not for a wheel")

@@ -29,6 +29,7 @@ from kvfleet.registry.checks import truncate_line
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, KvError, LocalError, NotFound
 from kvstore.util.atomic_file import write_atomically
+from kvstore.util.file_status import exists
 from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger("kvfleet")
@@ -136,7 +137,7 @@ class ReleasePreparer:
         for name, value in values.items():
             if value.file:
                 path = self._files / task_id / name
-                if not path.exists():
+                if not exists(path):
                     _write_private_file(path, variables[name], resolve_user(release.spec, self._user))
                 variables[name] = str(path)
 

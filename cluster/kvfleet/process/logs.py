@@ -4,6 +4,8 @@ import os
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from kvstore.util.file_status import exists
+
 LOG_FILE: Final = "log"
 _CHUNK_BYTES: Final = 1 << 16
 
@@ -67,7 +69,7 @@ class LogReader:
             if file is None:
                 continue
             path_now = self._next_path()  # files may be rotated at any time
-            if path_now is not None and path_now.exists() and path_now.stat().st_ino == os.fstat(file.fileno()).st_ino:
+            if path_now is not None and exists(path_now) and path_now.stat().st_ino == os.fstat(file.fileno()).st_ino:
                 return file
             file.close()
         return None

@@ -25,6 +25,7 @@ from kvcluster.processes import Process
 from kvfleet.process import shim
 from kvfleet.process.logs import LOG_FILE
 from kvfleet.process.program import Task, task_to_json
+from kvstore.util.file_status import is_dir
 
 _LOCK_FILE: Final = "lock"
 _STATUS_FILE: Final = "status"
@@ -191,7 +192,7 @@ class Supervisor:
 
     def _task_ids(self) -> list[str]:
         try:
-            return sorted(path.name for path in self._directory.iterdir() if path.is_dir())
+            return sorted(path.name for path in self._directory.iterdir() if is_dir(path))
         except FileNotFoundError:
             return []
 

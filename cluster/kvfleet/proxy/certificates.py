@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvstore.util.atomic_file import write_atomically
+from kvstore.util.file_status import exists
 
 _CERTIFICATE_LIST_FILE: Final = "haproxy-tls/list"
 
@@ -55,7 +56,7 @@ class Certificates:
 
         listing = self._directory / _CERTIFICATE_LIST_FILE
         text = "".join(f"{certificate}\n" for certificate in certificates)
-        if certificates and (not listing.exists() or listing.read_text() != text):
+        if certificates and (not exists(listing) or listing.read_text() != text):
             write_atomically(listing, text, mode=0o600)
         return TlsFiles(_CERTIFICATE_LIST_FILE if certificates else "", client_ca, digest.hexdigest()[:16])
 
@@ -67,7 +68,7 @@ class Certificates:
         copy = self._directory / name
         try:
             text = _read_chain_and_key(source) if key else source.read_text()
-            if not copy.exists() or copy.read_text() != text:
+            if not exists(copy) or copy.read_text() != text:
                 copy.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
                 unverified = copy.with_suffix(".new")
                 write_atomically(unverified, text, mode=0o600)
@@ -78,7 +79,7 @@ class Certificates:
             problems.append(f"{str(source)!r} is not {expected}")
         except OSError as error:
             problems.append(f"{error.filename or str(source)!r} cannot be read: {error.strerror}")
-        return name if copy.exists() else ""
+        return name if exists(copy) else ""
 
 
 def _read_chain_and_key(certificate: Path) -> str:
@@ -93,7 +94,7 @@ def _read_chain_and_key(certificate: Path) -> str:
         certificate.with_name(name)
         for name in (f"{certificate.stem}.key", f"{certificate.stem}-key.pem", "privkey.pem")
     ]
-    key_file = next((path for path in key_files if path.exists()), key_files[0])
+    key_file = next((path for path in key_files if exists(path)), key_files[0])
     return f"{chain}\n{key_file.read_text()}"
 
 

@@ -61,6 +61,7 @@ from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.rows import Check, ServiceInstance
 from kvstore.errors import LocalError
 from kvstore.util.atomic_file import write_atomically
+from kvstore.util.file_status import exists
 from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger("kvfleet")
@@ -146,7 +147,7 @@ class Proxy:
         self._program = find_executable()
         self._frontend = frontend._replace(user=worker_user() if os.geteuid() == 0 else "")
 
-        self._text = self._file.read_text() if self._file.exists() else ""  # the configuration that is on disk
+        self._text = self._file.read_text() if exists(self._file) else ""  # the configuration that is on disk
         self._slots = parse_server_slots(self._text)
         self._loaded_digest = ""  # the `structure_digest` that HAProxy was last seen to run
         self._write_error = ""  # why the file on disk is outdated (rule 2)

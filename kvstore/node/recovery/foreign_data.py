@@ -5,6 +5,7 @@ from typing import Final
 
 from kvstore.errors import LocalError
 from kvstore.node.base.directory import IDENTITY_FILE
+from kvstore.util.file_status import exists
 
 # The store, the files that identify it, and the command that copies its data.
 _STORES: Final = (
@@ -23,7 +24,7 @@ class ForeignData(LocalError):
 def refuse_foreign_data(directory: str) -> None:
     """Raise ForeignData if `directory` has the files of another store, unless a node has been using it already."""
     root = Path(directory)
-    if (root / IDENTITY_FILE).exists():
+    if exists(root / IDENTITY_FILE):
         return
     for store, patterns, command in _STORES:
         if evidence := next((path for pattern in patterns for path in root.glob(pattern)), None):

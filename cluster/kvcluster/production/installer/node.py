@@ -134,7 +134,11 @@ class Node:
         """The id of its data: None without data, and empty for data that no bundle has created."""
         if data_id := read_text(self.data_id_file):
             return data_id
-        return "" if (self.data / "identity.json").exists() else None
+        try:
+            (self.data / "identity.json").stat()  # `exists` would take a failing disk for an empty one
+        except FileNotFoundError, NotADirectoryError:
+            return None
+        return ""
 
     def receipt(self) -> Receipt:
         """What was installed last."""

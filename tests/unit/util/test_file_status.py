@@ -1,0 +1,59 @@
+"""An error of the disk is not taken for a missing file."""
+
+import asyncio
+import errno
+import os
+
+import pytest
+
+from kvfleet.build.project_files import shipped_files
+from kvstore.storage.disk import OsDisk
+from kvstore.util.file_status import exists, is_dir, is_file
+
+
+@pytest.fixture
+def unreadable(tmp_path, monkeypatch):
+    """A file whose status cannot be read. Its mode would not stop root."""
+    file = tmp_path / "unreadable.html"
+    file.touch()
+    real_stat = os.stat
+
+    def stat(path, **options):
+        if str(path) == str(file):
+            raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
+        return real_stat(path, **options)
+
+    monkeypatch.setattr(os, "stat", stat)
+    return file
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("file", (True, True, False)),
+        ("link", (True, True, False)),
+        (".", (True, False, True)),
+        ("missing", (False, False, False)),
+        ("file/below", (False, False, False)),
+        ("loop", (False, False, False)),
+        ("\0", (False, False, False)),
+    ],
+)
+def test_each_kind_of_path_is_recognized(tmp_path, name, expected):
+    (tmp_path / "file").touch()
+    (tmp_path / "link").symlink_to("file")
+    (tmp_path / "loop").symlink_to("loop")
+
+    path = tmp_path / name
+    assert (exists(path), is_file(path), is_dir(path)) == expected
+
+
+@pytest.mark.parametrize("check", [exists, is_file, is_dir, OsDisk().exists])
+def test_error_is_raised(unreadable, check):
+    with pytest.raises(OSError, match="Input/output error"):
+        check(str(unreadable))
+
+
+def test_release_is_not_built_without_an_unreadable_file(unreadable):
+    with pytest.raises(OSError, match="unreadable.html"):
+        asyncio.run(shipped_files(unreadable.parent))
