@@ -1,5 +1,6 @@
 """Every replicated setting and every internal size has a knob in the simulator, or a reason to have none."""
 
+import ast
 import importlib
 import re
 from pathlib import Path
@@ -19,6 +20,7 @@ from kvstore.model import settings
 from kvstore.node import node
 from kvstore.node.membership import overview
 from kvstore.state.machine import Machine
+from tests.support.commands import ROOT
 
 KNOBS = [*TIGHT_LIMITS, *" ".join([*SIZES.values(), *BOUNDS.values(), *RANDOM_REQUEST_SIZES.values()]).split()]
 SIZE = re.compile(r"_(MAX|MIN|KEPT|BYTES|KEYS|NAMES|ENTRIES|RECORDS|AHEAD|INTERVALS)$")
@@ -100,6 +102,18 @@ def test_each_knob_names_one_constant():
 def test_every_knob_is_drawn_within_a_few_seeds():
     drawn = {name for seed in range(60) for name in draw_knobs(seed, refusals=True, random_requests=True)}
     assert drawn | set(TIGHT_LIMITS) == set(KNOBS)
+
+
+def test_no_annotation_names_a_knob():
+    """It would keep the value of the run in which it is first evaluated, for all later runs of the process."""
+    found = [
+        f"{path.relative_to(ROOT)}:{node.lineno}"
+        for path in (ROOT / "kvstore").rglob("*.py")
+        if "Annotated" in (source := path.read_text(encoding="utf-8"))
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.AnnAssign) and set(KNOBS) & set(re.findall(r"\w+", ast.unparse(node.annotation)))
+    ]
+    assert found == []
 
 
 def test_knobs_reach_imported_names_and_end_with_their_block():
