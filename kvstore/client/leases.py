@@ -30,7 +30,7 @@ from kvstore.client.arguments import Duration, optional_seconds
 from kvstore.client.results import KeptAlive
 from kvstore.client.retry import Pacing
 from kvstore.errors import Forbidden, KvError, LeaseLost, LeaseNotFound, LocalError
-from kvstore.util.tasks import Tasks
+from kvstore.util.tasks import Tasks, shielded
 
 # Keepalives that become due within this time share one request.
 CLIENT_KEEPALIVE_GATHER_S: Final = 0.02
@@ -72,7 +72,7 @@ class KeepAliveBatch:
 
         self._callers += 1
         try:
-            gone_ids = await asyncio.shield(self._task)  # one cancelled caller must not cancel the others' request
+            gone_ids = await shielded(self._task)  # one cancelled caller must not cancel the others' request
             return lease_id in gone_ids
         finally:
             self._callers -= 1

@@ -58,6 +58,7 @@ from kvstore.node.local.watches import Event
 from kvstore.service import Store
 from kvstore.util import slices
 from kvstore.util.request_context import detach_from_client
+from kvstore.util.tasks import shielded
 
 _TTL_S: Final = 60
 """The TTL of the lease that is granted for a lock request without one."""
@@ -180,12 +181,12 @@ class Locks(KeyValues, Leases):
         enqueue = partial(self._enqueue, PutRequest(key=key, value=value, lease=lease), step, keep_value=value is None)
         enqueuing = self.tasks.start(self.retry_until_leader(step, enqueue), awaited=True)
         try:
-            own_key = await asyncio.shield(enqueuing)
+            own_key = await shielded(enqueuing)
             await self._wait_for_turn(prefix, own_key, call)
         except BaseException:
             has_failed = True
             # Also when the client has disconnected: its key would block all later waiters.
-            await asyncio.shield(self._dequeue(prefix, enqueuing, own_lease, call))
+            await shielded(self.tasks.start(self._dequeue(prefix, enqueuing, own_lease, call), awaited=True))
             raise
         return own_key
 

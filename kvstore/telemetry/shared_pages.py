@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Hashable
 
 from kvstore import limits
 from kvstore.util import slices
-from kvstore.util.tasks import Tasks
+from kvstore.util.tasks import Tasks, shielded
 
 
 class SharedPages:
@@ -24,7 +24,7 @@ class SharedPages:
         if (task := self._queued.get(key)) is None:
             task = self._tasks.start(self._render(key, render), awaited=True)
             self._queued[key] = task
-        page = await asyncio.shield(task)
+        page = await shielded(task)
         await slices.take(limits.SLICE_SMALL_ITEMS_MAX, len(page))  # for sending it
         return page
 

@@ -88,6 +88,25 @@ class Tasks:
         task.get_loop().call_exception_handler({"message": message, "exception": error, "essential": self._essential})
 
 
+async def shielded[T](future: asyncio.Future[T]) -> T:
+    """The result of `future`, which goes on if the caller is cancelled. Its exception is then dropped.
+
+    `asyncio.shield` would report that as a bug, although it is an ordinary outcome that nobody waits for any more.
+    """
+    if not future.done():
+        try:
+            await asyncio.wait([future])
+        except asyncio.CancelledError:
+            future.add_done_callback(_drop_exception)
+            raise
+    return future.result()
+
+
+def _drop_exception(future: asyncio.Future[Any]) -> None:
+    if not future.cancelled():
+        future.exception()
+
+
 def on_essential_failure(loop: asyncio.AbstractEventLoop, stop: Callable[[Exception], object]) -> None:
     """Call `stop` with the exception of each essential task of `loop` that fails, after it has been logged."""
 

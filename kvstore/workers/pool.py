@@ -20,7 +20,7 @@ from kvstore.config import ServerConfig
 from kvstore.errors import KvError
 from kvstore.net.listener import Listener
 from kvstore.node.node import Node
-from kvstore.util.tasks import Tasks
+from kvstore.util.tasks import Tasks, shielded
 from kvstore.workers.dispatch import Dispatcher
 from kvstore.workers.feed import Feed
 from kvstore.workers.link import Link
@@ -189,7 +189,7 @@ class Pool:
         try:
             self._set_up(number, worker)
             await worker.connect()
-            reason = await asyncio.shield(worker.link.closed)
+            reason = await shielded(worker.link.closed)
         finally:
             status = await worker.end()
             del self._workers[number]

@@ -12,7 +12,7 @@ from kvfleet.deploy.configuration import Configuration
 from kvfleet.deploy.releases import Assigned, HostRun, Release, release_key
 from kvstore.errors import LocalError
 from kvstore.util.atomic_file import write_atomically
-from kvstore.util.tasks import Tasks
+from kvstore.util.tasks import Tasks, shielded
 
 _STATE_FILE: Final = "run.json"
 
@@ -103,7 +103,7 @@ class StateFile:
             text = msgspec.json.encode(self.state).decode()
             write = self._tasks.start(asyncio.to_thread(write_atomically, self.path, text, mode=0o600), awaited=True)
             try:
-                await asyncio.shield(write)
+                await shielded(write)
             except asyncio.CancelledError:  # wait for the thread, which could otherwise overwrite a later state
                 await asyncio.gather(write, return_exceptions=True)
                 raise

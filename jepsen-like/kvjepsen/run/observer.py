@@ -15,6 +15,7 @@ from kvjepsen.records import Recorder
 from kvjepsen.run.access import NO_CREDENTIALS, Access
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
+from kvstore.util.tasks import shielded
 
 Progress = Callable[[str], None]
 
@@ -169,7 +170,7 @@ async def in_thread[**P, T](call: Callable[P, T], *arguments: P.args, **keywords
     """Like asyncio.to_thread, but waits for the call to finish even if cancelled."""
     result = asyncio.get_running_loop().run_in_executor(None, partial(call, *arguments, **keywords))
     try:
-        return await asyncio.shield(result)
+        return await shielded(result)
     except asyncio.CancelledError:
         with suppress(Exception):
             await result

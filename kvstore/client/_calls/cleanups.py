@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-from kvstore.util.tasks import Tasks
+from kvstore.util.tasks import Tasks, shielded
 
 
 class Cleanups:
@@ -22,7 +22,7 @@ class Cleanups:
 
     async def run(self, cleanup: Coroutine[Any, Any, None]) -> None:
         """Waits for `cleanup`. If the caller is cancelled, it continues in the background."""
-        await asyncio.shield(self._tasks.start(cleanup, awaited=True))
+        await shielded(self._tasks.start(cleanup, awaited=True))
 
     async def wait(self, timeout_s: float) -> None:
         """Waits until this event loop has no cleanup in progress, for at most `timeout_s`."""

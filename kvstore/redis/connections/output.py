@@ -19,6 +19,7 @@ from kvstore.errors import Overloaded
 from kvstore.net.tcp import tcp_state
 from kvstore.util import slices
 from kvstore.util.memory_budget import Evict, MemoryBudget
+from kvstore.util.tasks import shielded
 
 _CHUNK_OVERHEAD_BYTES: Final = 48
 _LINGER_POLL_S: Final = 0.1
@@ -144,7 +145,7 @@ class Output:
         if self.paused and not self.finished:
             if self._writable is None:
                 self._writable = self._loop.create_future()
-            await asyncio.shield(self._writable)  # the future is shared, so one waiter must not cancel it
+            await shielded(self._writable)  # the future is shared, so one waiter must not cancel it
 
     async def wait_to_send(self, size: int) -> bool:
         """Wait until the client, the memory budget and this turn of the loop have room for `size` bytes. False if the

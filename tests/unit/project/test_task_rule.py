@@ -8,7 +8,7 @@ from tests.support.commands import ROOT
 
 SOURCES = ("kvstore", "cli", "cluster", "jepsen-like/kvjepsen")
 EXEMPT = ("kvstore/util/tasks.py", "kvstore/testing/loop.py")
-BARE_CALLS = ("create_task", "ensure_future")
+BARE_CALLS = ("create_task", "ensure_future", "shield")
 
 
 def bare_task_lines(source):
@@ -41,7 +41,7 @@ def test_no_module_starts_a_task_without_an_owner():
         if not path.startswith(EXEMPT)
         for line in bare_task_lines((ROOT / path).read_text(encoding="utf-8"))
     ]
-    assert found == [], "use kvstore.util.tasks.Tasks"
+    assert found == [], "use Tasks or shielded of kvstore.util.tasks"
 
 
 @pytest.mark.parametrize(
@@ -52,6 +52,7 @@ def test_no_module_starts_a_task_without_an_owner():
         "map(asyncio.create_task, works)",
         "from asyncio import create_task as spawn",
         "asyncio.Task(work)",
+        "asyncio.shield(work)",
     ],
 )
 def test_the_rule_finds_each_form(source):

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvstore.util.tasks import Tasks, on_essential_failure
+from kvstore.util.tasks import Tasks, on_essential_failure, shielded
 
 
 async def fail():
@@ -85,3 +85,35 @@ async def test_async_block_ends_after_its_tasks():
     async with Tasks("expiry") as tasks:
         task = tasks.start(asyncio.Event().wait())
     assert task.cancelled()
+
+
+async def test_shielded_future_outlives_a_cancelled_caller_and_fails_silently():
+    loop = asyncio.get_running_loop()
+    reported = []
+    loop.set_exception_handler(lambda _, context: reported.append(context))
+    future = loop.create_future()
+    cancelled, staying = (asyncio.create_task(shielded(future)) for _ in range(2))
+    await asyncio.sleep(0)
+
+    cancelled.cancel()
+    await asyncio.wait([cancelled])
+    future.set_exception(KeyError("expected"))
+
+    with pytest.raises(KeyError, match="expected"):
+        await staying
+    assert cancelled.cancelled()
+    assert reported == []
+
+
+async def test_exception_of_an_abandoned_shielded_future_counts_as_retrieved():
+    loop = asyncio.get_running_loop()
+    reported = []
+    loop.set_exception_handler(lambda _, context: reported.append(context))
+    future = loop.create_future()
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(asyncio.create_task(shielded(future)), 0.001)
+
+    future.set_exception(KeyError("expected"))
+    await asyncio.sleep(0)
+    future.__del__()  # it reports an exception that nobody has taken
+    assert reported == []
