@@ -179,6 +179,10 @@ def _with_knobs(plan: Schedule) -> Schedule:
     if forgetful_knobs and "linearizable" in plan.redis:
         knobs = {name: value for name, value in knobs.items() if name not in forgetful_knobs}
         plan = plan.excluding(Excuse.FORGOTTEN_DELETE)
+    if plan.has_fault(*DISK_COPIES):
+        # A copy repeats its pending writes if the cluster has forgotten their epoch, as the manual allows. With the
+        # real limit, that takes a thousand starts.
+        knobs.pop("_HINT_EPOCHS_KEPT", None)
     if TOMBSTONES_MAX in knobs:
         plan = with_churn(plan)
     return plan._replace(knobs=knobs)
