@@ -71,6 +71,7 @@ def windows():
 
 
 def _remove(names):
+    os.process_cpu_count = os.cpu_count  # as `os` sets it where `sched_getaffinity` is missing
     for module, patterns in names.items():
         for name in dir(module):
             if any(fnmatch(name, pattern) for pattern in patterns.split()):
