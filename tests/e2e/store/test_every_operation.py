@@ -467,6 +467,7 @@ async def test_import_and_scan_survive_leader_failures(
     text = lines.read_text()
     assert importing.stdin is not None
     await asyncio.to_thread(importing.stdin.write, text[: len(text) // 2])
+    await asyncio.to_thread(importing.stdin.flush)
     async with AsyncClient(cluster.endpoints, timeout_s=PATIENCE_S) as client:
         async with asyncio.timeout(PATIENCE_S):
             while (await client.range(prefix=b"k", limit=1)).count < IMPORTED_KEYS // 10:
