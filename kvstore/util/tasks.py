@@ -91,7 +91,7 @@ class Tasks:
 async def shielded[T](future: asyncio.Future[T]) -> T:
     """The result of `future`, which goes on if the caller is cancelled. Its exception is then dropped.
 
-    `asyncio.shield` would report that as a bug, although it is an ordinary outcome that nobody waits for any more.
+    `asyncio.shield` would pass that exception to the loop's handler, which logs it as a bug.
     """
     if not future.done():
         try:

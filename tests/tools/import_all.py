@@ -14,7 +14,7 @@ from types import ModuleType
 
 PACKAGES = ("kvstore", "kvcli", "kvcluster", "kvfleet", "kvjepsen")
 INSPECTED_BY_USERS = ("kvstore.client", "kvstore.huey", "kvstore.testing")
-"""Only outside these may an annotation have an unquoted name that is imported under TYPE_CHECKING."""
+"""Users call `inspect.signature` on these, so their annotations must quote names imported under TYPE_CHECKING."""
 
 
 def module_names() -> Iterator[str]:

@@ -27,7 +27,7 @@ from tests.support.programs.systemd import Machine
 from tests.support.steady import wait_for
 
 PYTHON = os.path.realpath(sys.executable)
-"""The hosts have it as /usr/bin/python3.14, beside Debian's `python3`."""
+"""The interpreter of the tests. Each host links to it from /usr/bin/python3.14, and keeps Debian's `python3`."""
 WORKSTATION = "desk"
 OPERATOR = "ops"
 APPLY = "kv cluster apply"

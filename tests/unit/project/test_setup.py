@@ -1,4 +1,4 @@
-"""Which Python `cluster/setup.sh` takes. No machine has the version that is asked for here."""
+"""Which Python `cluster/setup.sh` takes. The tests require version 3.99, so that no installed Python matches."""
 
 import shutil
 import subprocess

@@ -1,4 +1,4 @@
-"""An error of the disk is not taken for a missing file."""
+"""A file that cannot be read raises OSError, and does not count as missing."""
 
 import asyncio
 import errno

@@ -115,5 +115,5 @@ async def test_exception_of_an_abandoned_shielded_future_counts_as_retrieved():
 
     future.set_exception(KeyError("expected"))
     await asyncio.sleep(0)
-    future.__del__()  # it reports an exception that nobody has taken
+    future.__del__()  # it reports an exception that was never retrieved
     assert reported == []
