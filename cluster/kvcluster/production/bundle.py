@@ -1,6 +1,7 @@
 """A host's bundle: a Python zip application with the installer and everything that it installs.
 
-__main__.py, kvcluster/        the installer
+__main__.py                    starts the installer
+kvcluster/, kvstore/           the installer's modules
 manifest.json                  `installer.Manifest`
 history.json                   `installer.history`
 kvstore-VERSION-...whl         the software; its dependencies come from the host's package index
@@ -19,6 +20,7 @@ from typing import IO, Final
 from kvcluster import limits
 from kvcluster.production import installer
 from kvcluster.production.wheel import Software
+from kvstore.util import file_status
 
 SUFFIX: Final = ".pyz"
 
@@ -53,8 +55,9 @@ def write(file: IO[bytes], manifest: installer.Manifest, software: Software, fil
 
 def add_installer(archive: zipfile.ZipFile) -> None:
     """Add the modules of the installer, so that Python can import them from the archive."""
-    for package in ("kvcluster", "kvcluster/production"):
+    for package in ("kvcluster", "kvcluster/production", "kvstore", "kvstore/util"):
         archive.writestr(f"{package}/__init__.py", "")
     archive.writestr("kvcluster/limits.py", Path(limits.__file__).read_bytes())
+    archive.writestr("kvstore/util/file_status.py", Path(file_status.__file__).read_bytes())
     for module in sorted(Path(installer.__file__).parent.glob("*.py")):
         archive.writestr(f"kvcluster/production/installer/{module.name}", module.read_bytes())

@@ -20,6 +20,7 @@ from kvcluster.production.plan import PlanError
 from kvstore import __version__
 from kvstore.config import SETTINGS
 from kvstore.model.features import LEVEL
+from kvstore.util.file_status import is_file
 
 PACKAGES: Final = ("kvstore", "kvcli", "kvcluster", "kvfleet", "kvjepsen")
 
@@ -132,7 +133,7 @@ def _package_files() -> Iterator[tuple[str, Path]]:
     for prefix, folder in folders.items():
         for path in folder.rglob("*"):
             relative = path.relative_to(folder)
-            if path.is_file() and not any(part.startswith((".", "__pycache__")) for part in relative.parts):
+            if not any(part.startswith((".", "__pycache__")) for part in relative.parts) and is_file(path):
                 yield f"{prefix}/{relative.as_posix()}", path
 
 

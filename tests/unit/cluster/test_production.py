@@ -13,6 +13,7 @@ import sys
 import tomllib
 import zipfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -21,7 +22,9 @@ from kvcluster import limits
 from kvcluster.production import entries, wheel
 from kvcluster.production.directory import Directory
 from kvcluster.production.installer.history import History
+from kvcluster.production.installer.node import Node
 from kvcluster.production.installer.probe import Probe
+from kvcluster.production.installer.system import Service
 from kvcluster.production.plan import PlanError, new_plan
 from kvstore.config import SETTINGS, load
 from kvstore.limits import HINT_SEGMENT_BYTES, SEGMENT_BYTES
@@ -32,6 +35,7 @@ from kvstore.tls import authority
 from tests.support.cli.json_shapes import shape_of
 from tests.support.cli.kv_command import Kv
 from tests.support.commands import ROOT
+from tests.support.unreadable import make_unreadable
 
 BACKUP = ROOT / "tests" / "golden" / "releases" / "0.7.0" / "snapshot.kvsnap"
 cached_pack = functools.cache(wheel.pack)
@@ -394,6 +398,21 @@ def test_damaged_files_and_a_used_directory_are_refused(kv: Kv) -> None:
     bundle.write_bytes(bundle.read_bytes()[:-100])
     install(kv, code=7)
     assert not Path("host").exists()
+
+
+def test_unreadable_unit_does_not_leave_a_running_node_without_its_keys(
+    kv: Kv, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    install(kv)
+    before = files_below("host")
+    node = Node("kv1", Path("host"))
+    node.service = Mock(Service)
+
+    make_unreadable(node.unit, monkeypatch)
+    with pytest.raises(OSError, match="Input/output error"):
+        node.uninstall()
+
+    assert {path: path.read_bytes() for path in before} == before
 
 
 def test_a_bundle_runs_with_the_standard_library_alone(kv: Kv) -> None:

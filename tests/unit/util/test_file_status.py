@@ -1,29 +1,20 @@
 """A file that cannot be read raises OSError, and does not count as missing."""
 
 import asyncio
-import errno
-import os
 
 import pytest
 
 from kvfleet.build.project_files import shipped_files
 from kvstore.storage.disk import OsDisk
 from kvstore.util.file_status import exists, is_dir, is_file
+from tests.support.unreadable import make_unreadable
 
 
 @pytest.fixture
 def unreadable(tmp_path, monkeypatch):
-    """A file whose status cannot be read. Its mode would not stop root."""
     file = tmp_path / "unreadable.html"
     file.touch()
-    real_stat = os.stat
-
-    def stat(path, **options):
-        if str(path) == str(file):
-            raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
-        return real_stat(path, **options)
-
-    monkeypatch.setattr(os, "stat", stat)
+    make_unreadable(file, monkeypatch)
     return file
 
 

@@ -1,7 +1,7 @@
 """Installs a node on this host from its bundle.
 
-This package is copied into every bundle and runs before kvstore is installed, so it imports only the standard library
-and `kvcluster.limits`.
+This package is copied into every bundle and runs before kvstore is installed, so it imports only the standard library,
+`kvcluster.limits` and `kvstore.util.file_status`.
 
 command        `python3.14 NAME.pyz`
 session        the same operations for `kv cluster apply`, over ssh

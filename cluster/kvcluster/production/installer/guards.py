@@ -28,6 +28,7 @@ from kvcluster.production.installer.manifest import (
 from kvcluster.production.installer.node import Node, installed_names
 from kvcluster.production.installer.probe import Health, Probe, certificates_in, member_hosts, split_address
 from kvcluster.production.installer.system import InstallError, read_text
+from kvstore.util.file_status import exists
 
 WRITTEN_PATH_SETTINGS: Final[tuple[str, ...]] = ("backup_dir", "audit_log")
 
@@ -152,7 +153,7 @@ def check_free_space(node: Node, bundle: Bundle) -> None:
 
     # An empty data directory is used as it is, and may be on a disk of its own.
     target = node.data if node.data_id() is None else node.data.parent
-    folder = next(path for path in (target, *target.parents) if path.exists())
+    folder = next(path for path in (target, *target.parents) if exists(path))
     if (free := shutil.disk_usage(folder).free) < needed:
         raise InstallError(
             f"the new data of {node.name} needs {math.ceil(needed / _MIB):,} MiB in {folder}, and {free // _MIB:,} MiB "

@@ -48,6 +48,7 @@ from kvcluster.production.installer.system import (
     run,
     write_text,
 )
+from kvstore.util.file_status import exists, is_dir
 
 MEMBER_LIST_SETTINGS: Final = ("peers", "join")
 """A running node learns its members from the log, so a change of these needs no restart."""
@@ -313,11 +314,11 @@ class Installation:
         left is kept. Returns None if there is nothing to go back to: the member is new, or nothing changes.
         """
         node = self._node
-        if not self._has_data() or not node.config.exists():
+        if not self._has_data() or not exists(node.config):
             node.rollback_file.unlink(missing_ok=True)
             return None
 
-        if not node.rollback_file.exists():
+        if not exists(node.rollback_file):
             if not self._changed_files() and not self._changes_release():
                 return None
             files = {str(path): read_text(path) for path in (*self._files, node.receipt_file, node.started_file)}
@@ -394,7 +395,7 @@ class Installation:
         self._announce(f"{'restart' if service.is_running() else 'start'} {service.name}")
 
     def _create_folder(self, path: Path, mode: int, owner: Owner) -> None:
-        if not path.is_dir() and self._announce(f"create {path}"):
+        if not is_dir(path) and self._announce(f"create {path}"):
             create_folder(path, mode, owner)
 
     def _write(self, path: Path, content: str) -> None:

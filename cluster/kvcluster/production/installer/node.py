@@ -30,6 +30,7 @@ from kvcluster.production.installer.manifest import (
 from kvcluster.production.installer.probe import Probe
 from kvcluster.production.installer.releases import Releases
 from kvcluster.production.installer.system import CURRENT_USER, InstallError, Owner, Service, read_text, write_text
+from kvstore.util.file_status import exists, is_dir
 
 SERVICE_USER: Final = "kvstore"
 DEFAULT_BACKUP_DIR: Final = "/var/backups/kvstore"
@@ -89,7 +90,7 @@ class Node:
         self.name = name
         self.on_host = root is None
         self.root = (root or Path("/")).absolute()
-        uses_systemd = self.on_host and Path("/run/systemd/system").is_dir()
+        uses_systemd = self.on_host and is_dir("/run/systemd/system")
         self.service = Service(f"kvstore@{name}") if uses_systemd else None
         self.releases = Releases(self.root / "opt/kvstore")
 
@@ -134,11 +135,7 @@ class Node:
         """The id of its data: None without data, and empty for data that no bundle has created."""
         if data_id := read_text(self.data_id_file):
             return data_id
-        try:
-            (self.data / "identity.json").stat()  # `exists` would take a failing disk for an empty one
-        except FileNotFoundError, NotADirectoryError:
-            return None
-        return ""
+        return "" if exists(self.data / "identity.json") else None
 
     def receipt(self) -> Receipt:
         """What was installed last."""
@@ -255,7 +252,7 @@ class Node:
 
     def stop(self) -> None:
         """Stop the service, also for later boots."""
-        if self.service is not None and self.unit.exists():
+        if self.service is not None and exists(self.unit):
             self.service.disable()
 
     def uninstall(self, *, keep_software: bool = False) -> None:
@@ -265,7 +262,7 @@ class Node:
         self.stop()
         units = self.unit.parent
         self.drop_in.unlink(missing_ok=True)
-        if self.drop_in.parent.is_dir() and not any(self.drop_in.parent.iterdir()):
+        if is_dir(self.drop_in.parent) and not any(self.drop_in.parent.iterdir()):
             self.drop_in.parent.rmdir()
 
         other_services = [
@@ -289,5 +286,5 @@ class Node:
             self.config,
         ):
             path.unlink(missing_ok=True)
-        if self.etc.is_dir() and not any(self.etc.iterdir()):
+        if is_dir(self.etc) and not any(self.etc.iterdir()):
             self.etc.rmdir()

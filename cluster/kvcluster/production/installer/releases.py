@@ -32,6 +32,7 @@ from kvcluster.production.installer.system import (
     sync_folder,
     write_text,
 )
+from kvstore.util.file_status import exists
 
 _STAMP_FILE: Final = "bundle-wheel"
 _PIN: Final = r"[\w.-]+==\S+"
@@ -66,8 +67,8 @@ class Releases:
     def has(self, stamp: str) -> bool:
         """Whether this release is installed, and its interpreter still exists."""
         # In the flat layout, the current release has no folder in releases/.
-        is_complete = stamp == self.current() or (self._folder(stamp) / _STAMP_FILE).exists()
-        return is_complete and (self._environment(stamp) / "bin/python").exists()
+        is_complete = stamp == self.current() or exists(self._folder(stamp) / _STAMP_FILE)
+        return is_complete and exists(self._environment(stamp) / "bin/python")
 
     def stamp_for(self, bundle: Bundle) -> str:
         """The stamp of the release that `bundle` needs. A rollback returns to the installed one, with its Python."""
@@ -135,7 +136,7 @@ class Releases:
 
     def _environment(self, stamp: str) -> Path:
         folder = self._folder(stamp)
-        return folder if (folder / "pyvenv.cfg").exists() else self.path  # the latter is the flat layout
+        return folder if exists(folder / "pyvenv.cfg") else self.path  # the latter is the flat layout
 
     def _folder(self, stamp: str) -> Path:
         return self.path / "releases" / hashlib.sha256(stamp.encode()).hexdigest()[:12]

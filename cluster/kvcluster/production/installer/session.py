@@ -23,6 +23,7 @@ from kvcluster.production.installer.installation import Changes, Installation
 from kvcluster.production.installer.manifest import CA_FILE, HISTORY_FILE, KEY_FILE, Bundle, Options
 from kvcluster.production.installer.node import Inventory, Node, installed_names
 from kvcluster.production.installer.system import InstallError, create_folder, host_lock, read_text, write_text
+from kvstore.util.file_status import exists
 
 _CHUNK_BYTES: Final = 64 << 10
 _EXIT_INTERNAL: Final = 8
@@ -124,7 +125,7 @@ class Session:
 
     def has_previous_software(self, name: str, digest: str) -> bool:
         """See `Node.previous_software_file`."""
-        return Node(name).previous_software_file(digest).exists()
+        return exists(Node(name).previous_software_file(digest))
 
     def previous_software(self, name: str, digest: str) -> str:
         """The content of `Node.previous_software_file`; empty if the host lacks it."""

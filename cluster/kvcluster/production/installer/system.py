@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvcluster import limits
+from kvstore.util.file_status import is_dir
 
 Report = Callable[[str], None]
 """Takes one line of progress."""
@@ -131,7 +132,7 @@ def create_folder(path: Path, mode: int = 0o755, owner: Owner = CURRENT_USER) ->
     """Create a folder and its parents, whatever the umask. An existing one keeps its owner: it may be a shared mount
     point.
     """
-    if path.is_dir():
+    if is_dir(path):
         return
     create_folder(path.parent)
     temporary = tempfile.mkdtemp(dir=path.parent, prefix=f".{path.name}.")
