@@ -11,6 +11,7 @@ import math
 import re
 from collections.abc import Mapping
 from datetime import UTC, datetime
+from itertools import chain
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote
 
@@ -25,6 +26,7 @@ _PREFIX: Final = "ce-"
 _REQUIRED: Final = ("id", "source", "type")
 _YEAR_10000_MS: Final = 253_402_300_800_000  # the first time that `datetime` cannot express
 _DEPTH_MAX: Final = 900  # of nested JSON
+_CONTAINERS: Final = frozenset({dict, list})
 # Not escaped in a header: printable ASCII except space, double quote and percent.
 _SAFE: Final = "".join(chr(code) for code in range(0x21, 0x7F) if chr(code) not in '"%')
 
@@ -101,13 +103,19 @@ def _parse_json(text: str | bytes) -> Any:
         raise ValueError("it is nested too deeply") from None
 
     # Python parses deeper documents than it can encode, and than most receivers can parse.
-    level = [document]
-    for _ in range(_DEPTH_MAX + 1):
-        containers = [each for each in level if isinstance(each, dict | list)]
-        if not containers:
-            return document
-        level = [child for each in containers for child in (each.values() if isinstance(each, dict) else each)]
-    raise ValueError("it is nested too deeply")
+    if _is_too_deep(document):
+        raise ValueError("it is nested too deeply")
+    return document
+
+
+def _is_too_deep(document: Any) -> bool:
+    level = [document] if type(document) in _CONTAINERS else []
+    for _ in range(_DEPTH_MAX):
+        if not level:
+            break
+        children = chain.from_iterable(each.values() if type(each) is dict else each for each in level)
+        level = [child for child in children if type(child) in _CONTAINERS]
+    return bool(level)
 
 
 def _reject_number(text: str) -> Any:
