@@ -170,7 +170,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._rate = rate
         self._deferred: list[SimHandle] = []  # the callbacks that came due during a pause
         # Kept in creation order, so that killing a process is deterministic.
-        self._tasks: weakref.WeakKeyDictionary[asyncio.Task[Any], contextvars.Context] = weakref.WeakKeyDictionary()
+        self._tasks: weakref.WeakKeyDictionary[asyncio.Task[Any], None] = weakref.WeakKeyDictionary()
 
     def execute(
         self, callback: Callable[..., object], args: tuple[Any, ...], context: contextvars.Context | None
@@ -225,15 +225,21 @@ class SimLoop(asyncio.AbstractEventLoop):
         outer_loop = events._get_running_loop()
         events._set_running_loop(self)  # so that a task which a `finally` clause creates never starts
         try:
-            for task, context in list(self._tasks.items()):
+            for task in self._tasks_in_order():
                 coroutine = task.get_coro()
                 is_calling_kill = getattr(coroutine, "cr_running", False)  # a running coroutine cannot be closed
                 if not task.done() and not is_calling_kill:
                     with suppress(Exception):
-                        context.run(_close_coroutine, coroutine)
+                        task.get_context().run(_close_coroutine, coroutine)
         finally:
             events._set_running_loop(outer_loop)
             self._deferred.clear()  # last: a deferred callback may hold the only reference to a task
+
+    def _tasks_in_order(self) -> list[asyncio.Task[Any]]:
+        """This loop's tasks, in an order that is the same in every run."""
+        # aiohttp starts tasks without `create_task`. asyncio numbers those as they are created: Task-9, Task-10.
+        others = asyncio.all_tasks(self).difference(self._tasks)
+        return [*self._tasks, *sorted(others, key=lambda task: (len(task.get_name()), task.get_name()))]
 
     def put_off(self, handle: SimHandle) -> None:
         """Defer a callback that came due during a pause. Only VirtualTime calls this method."""
@@ -297,11 +303,10 @@ class SimLoop(asyncio.AbstractEventLoop):
         """Create a task on this loop. If the loop was killed, which can happen during a callback, the task never
         starts.
         """
-        context = contextvars.copy_context() if context is None else context
         task = asyncio.Task(coro, loop=self, name=name or "sim", context=context)
         # The tasks of a killed loop stay pending, which asyncio would log.
         task._log_destroy_pending = False  # type: ignore[attr-defined]
-        self._tasks[task] = context
+        self._tasks[task] = None
         if self.state == DEAD:
             coro.close()
         return task

@@ -7,6 +7,7 @@ import re
 import signal
 import subprocess
 import sys
+import weakref
 from types import SimpleNamespace
 
 import pytest
@@ -30,11 +31,13 @@ from kvstore.model.membership import Configuration, Member
 from kvstore.model.primitives import Stamp
 from kvstore.raft.core import LEADER
 from kvstore.raft.step import Stepper
+from kvstore.service import authorization
 from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.disk import LOST
 from kvstore.testing.invariants import Invariants, NodeMonitor
+from kvstore.testing.loop import SimLoop, VirtualTime
 from tests.support.commands import SOURCES, environment
 from tests.support.harness.plans import fault, get, plan, put
 
@@ -112,6 +115,19 @@ def test_fast_path_of_the_raft_step_is_equivalent_to_the_full_step(monkeypatch, 
 
     monkeypatch.setattr(Stepper, "_allows_lean_step", lambda *_: False)
     assert [run(each).trace_hash for each in plans] == [each.trace_hash for each in mixed]
+
+
+def test_run_is_freed_although_a_killed_node_was_serving_a_write() -> None:
+    with deferred_gc():
+        loop = SimLoop(VirtualTime())
+        loop.call_soon(authorization._TASKS.start, asyncio.Event().wait())
+        loop.run_until_complete(asyncio.sleep(1))
+        loop.kill()
+
+        reference = weakref.ref(loop)
+        del loop
+
+    assert reference() is None
 
 
 def test_every_workload_checks_something() -> None:

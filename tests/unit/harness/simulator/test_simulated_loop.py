@@ -32,6 +32,26 @@ def test_kill_runs_the_cleanup_of_a_task_in_its_context_even_if_it_awaits():
     assert inspect.getcoroutinestate(task.get_coro()) == inspect.CORO_CLOSED
 
 
+def test_kill_closes_tasks_that_bypassed_create_task_in_the_order_of_their_creation():
+    loop = SimLoop(VirtualTime())
+    closed = []
+
+    async def work(number):
+        try:
+            await loop.create_future()
+        finally:
+            closed.append(number)
+
+    async def start_as_aiohttp_does():
+        return [asyncio.Task(work(number), loop=loop, eager_start=True) for number in range(120)]
+
+    tasks = loop.run_until_complete(start_as_aiohttp_does())
+
+    loop.kill()
+
+    assert closed == list(range(len(tasks)))
+
+
 def test_kill_closes_a_task_that_a_pause_kept_from_starting():
     time = VirtualTime()
     loop = SimLoop(time)
