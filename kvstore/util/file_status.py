@@ -7,13 +7,12 @@ as absent, and be skipped or created anew.
 import errno
 import os
 import stat
-from pathlib import Path
 from typing import Final
 
 _ABSENT: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 
 
-def _mode(path: Path | str) -> int:
+def _mode(path: str | os.PathLike[str]) -> int:
     """0 if there is nothing at `path`."""
     try:
         return os.stat(path).st_mode
@@ -25,16 +24,16 @@ def _mode(path: Path | str) -> int:
     return 0
 
 
-def exists(path: Path | str) -> bool:
+def exists(path: str | os.PathLike[str]) -> bool:
     """Like `Path.exists`."""
     return _mode(path) != 0
 
 
-def is_file(path: Path | str) -> bool:
+def is_file(path: str | os.PathLike[str]) -> bool:
     """Like `Path.is_file`."""
     return stat.S_ISREG(_mode(path))
 
 
-def is_dir(path: Path | str) -> bool:
+def is_dir(path: str | os.PathLike[str]) -> bool:
     """Like `Path.is_dir`."""
     return stat.S_ISDIR(_mode(path))

@@ -67,7 +67,8 @@ class TestHelp:
         imported = set(subprocess.check_output([sys.executable, "-c", code], text=True).split())
 
         assert "kvstore.client" in imported
-        assert not imported & {"difflib", "secrets", "kvcli.help.cluster_diagnosis", "kvstore.util.install_hints"}
+        assert not imported & {"difflib", "pathlib", "secrets"}
+        assert not imported & {"kvcli.help.cluster_diagnosis", "kvstore.util.install_hints"}
 
 
 class TestOptions:
