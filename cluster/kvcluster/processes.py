@@ -148,7 +148,13 @@ def _read_stat(pid: int) -> _Stat | None:
         fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
     except FileNotFoundError, ProcessLookupError:
         return None
-    return _Stat(state_letter=fields[0], started=int(fields[19]))  # fields 3 and 22 in proc(5)
+    state_letter, threads, started = fields[0], int(fields[17]), int(fields[19])  # fields 3, 20 and 22 in proc(5)
+
+    # The state is that of the main thread. Until the others have exited too, the process holds its locks and ports,
+    # and has no exit status.
+    if state_letter == "Z" and threads > 1:
+        state_letter = "R"
+    return _Stat(state_letter, started)
 
 
 def _run_ps(pid: int) -> _Stat | None:

@@ -91,8 +91,9 @@ def members(group: int) -> Iterator[int]:
         if name.isdigit():
             with suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb") as file:  # it may be exiting
                 # The line is "PID (NAME) STATE PARENT GROUP ...", and NAME may contain spaces and parentheses.
-                state, _parent, its_group = file.read().rpartition(b")")[2].split()[:3]
-                if int(its_group) == group and state not in (b"Z", b"X"):
+                state, _parent, its_group, *rest = file.read().rpartition(b")")[2].split()
+                threads = int(rest[14])  # STATE is that of the main thread, which may exit before the others
+                if int(its_group) == group and (state not in (b"Z", b"X") or threads > 1):
                     yield int(name)
 
 

@@ -12,10 +12,11 @@ from typing import Any
 import pytest
 
 from kvcli.process.child import run_while_held
-from kvcli.process.terminal import Terminal
+from kvcli.process.terminal import Terminal, members
 from tests.support.cli.terminal import JobTerminal
 from tests.support.fakes.held_lock import FakeHeldLock
 from tests.support.steady import wait_for
+from tests.support.threads import process_without_main_thread
 
 PATIENCE_S = 30.0
 
@@ -225,3 +226,13 @@ def test_command_in_a_pipeline_does_not_take_the_terminal() -> None:
         tty.expect("<the job has the terminal>")
         tty.type("\x03")
         tty.expect("<ended")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows such a process as a zombie")
+def test_command_is_in_its_group_until_its_last_thread_has_exited() -> None:
+    with process_without_main_thread() as child:
+        assert list(members(child.pid)) == [child.pid]
+
+        child.kill()
+        os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+        assert list(members(child.pid)) == []

@@ -12,6 +12,8 @@ import pytest
 
 from kvcluster import processes
 from kvcluster.processes import Process
+from tests.support.steady import PATIENCE_S
+from tests.support.threads import process_without_main_thread
 
 
 @pytest.fixture(autouse=True, params=["proc", "ps"])
@@ -63,6 +65,19 @@ def test_unreaped_killed_process_is_dead(child: subprocess.Popen[bytes]) -> None
     assert processes.wait_dead(process, timeout_s=5)
     assert processes.state(process) == "dead"
     assert not processes.send(process, signal.SIGKILL)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows such a process as a zombie")
+@pytest.mark.parametrize("_source_of_states", ["proc"], indirect=True)
+def test_process_runs_until_its_last_thread_has_exited() -> None:
+    with process_without_main_thread() as child:
+        process = identify(child)
+        assert processes.state(process) == "running"
+        assert not processes.wait_dead(process, timeout_s=0)
+
+        assert processes.send(process, signal.SIGKILL)
+        assert processes.wait_dead(process, timeout_s=PATIENCE_S)
+        assert child.poll() == -signal.SIGKILL
 
 
 def test_waiting_for_a_live_process_times_out(child: subprocess.Popen[bytes]) -> None:
