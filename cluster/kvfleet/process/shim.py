@@ -540,11 +540,12 @@ def kill_leftovers(directory: str, wait: Callable[[float], None]) -> None:
 
 
 def is_zombie(pid: int) -> bool:
-    """Whether a process has exited and its parent has not reaped it."""
+    """Whether all threads of a process have exited, and its parent has not reaped it."""
     try:
         with open(f"/proc/{pid}/stat", errors="replace") as stat:
-            state = stat.read().rpartition(")")[2].split()[0]  # field 3 in proc(5)
-            return state in "ZXx"  # zombie or dead
+            fields = stat.read().rpartition(")")[2].split()
+            main_thread_state, threads = fields[0], int(fields[17])  # fields 3 and 20 in proc(5)
+            return main_thread_state in "ZXx" and threads <= 1  # zombie or dead
     except OSError:
         return True
 
