@@ -45,6 +45,9 @@ def local_folder(*, or_quickstart: bool = True) -> Path:
 
 def has_only_quickstart() -> bool:
     """Whether ./kv-quickstart has a cluster, while ./kv-cluster has none and KV_CLUSTER_DIR is not set."""
-    if os.environ.get(DIRECTORY_VARIABLE) or exists(DEFAULT_DIRECTORY / FILE_NAME):
+    if os.environ.get(DIRECTORY_VARIABLE) or kind_of(QUICKSTART_DIRECTORY) != "local":
         return False
-    return kind_of(QUICKSTART_DIRECTORY) == "local"
+    try:
+        return not exists(DEFAULT_DIRECTORY / FILE_NAME)
+    except OSError:
+        return False  # it may have one; a command that opens it reports the error

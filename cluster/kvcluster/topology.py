@@ -292,8 +292,13 @@ class Topology:
         return self.home(name) / "data"
 
     def has_data(self, name: str) -> bool:
-        """Whether the node's data directory has any file besides its lock."""
-        return any(path.name != "lock" for path in self.data_dir(name).glob("*"))
+        """Whether the node's data directory has any file besides its lock. One that cannot be read may have."""
+        try:
+            return any(path.name != "lock" for path in self.data_dir(name).iterdir())
+        except FileNotFoundError, NotADirectoryError:
+            return False
+        except OSError:
+            return True
 
     def log_path(self, name: str) -> Path:
         """The path of the log file of the process `name`."""

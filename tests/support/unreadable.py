@@ -1,19 +1,22 @@
-"""A file on a failing disk. A mode cannot stand in for that, because it would not stop root."""
+"""A file or folder that cannot be read. A mode cannot stand in for that, because it would not stop root."""
 
 import errno
 import os
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 
-def make_unreadable(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Makes `os.stat` of `file` fail with an I/O error."""
-    real_stat = os.stat
+def make_unreadable(unreadable: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes it an I/O error to examine or list `unreadable`, or anything below it."""
+    top = os.path.abspath(unreadable)
 
-    def stat(path, **options):
-        if str(path) == str(file):
+    def failing(real_call, path=".", **options):
+        is_descriptor = isinstance(path, int)
+        if not is_descriptor and Path(os.path.abspath(os.fsdecode(path))).is_relative_to(top):
             raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
-        return real_stat(path, **options)
+        return real_call(path, **options)
 
-    monkeypatch.setattr(os, "stat", stat)
+    for name in ("stat", "listdir", "scandir"):
+        monkeypatch.setattr(os, name, partial(failing, getattr(os, name)))

@@ -18,7 +18,6 @@ from kvcli.output import Mode
 from kvcluster import folders
 from kvstore import limits
 from kvstore.errors import CannotConnect, LocalError
-from kvstore.util.file_status import is_dir, is_file
 from kvstore.util.plurals import plural
 from kvstore.util.shell import shell_line
 
@@ -361,7 +360,8 @@ def _nearby_directories() -> list[Path]:
     """The directories of clusters that the working directory suggests: ./kv-production, and itself."""
     from kvcluster.production.directory import PLAN_FILE
 
-    return [path for path in (_DEFAULT_DIRECTORY, Path()) if is_file(path / PLAN_FILE) and is_dir(path / "ca")]
+    # A folder that cannot be read, such as another user's, is not meant. For it, `Path` answers False.
+    return [path for path in (_DEFAULT_DIRECTORY, Path()) if (path / PLAN_FILE).is_file() and (path / "ca").is_dir()]
 
 
 def directories_in_reach() -> list[Path]:

@@ -8,11 +8,12 @@ from unittest.mock import Mock
 import pytest
 
 from kvcli.commands import cluster_hosts
-from kvcluster import members, startup
+from kvcluster import folders, members, startup
 from kvcluster.production.plan import FORMAT
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import FILE_NAME, Topology
 from tests.support.cli.command_tree import kv
+from tests.support.unreadable import make_unreadable
 
 
 @pytest.fixture(autouse=True)
@@ -236,3 +237,29 @@ def test_change_uses_the_certificate_of_the_shell_only_if_it_is_for_this_cluster
     assert kv("cluster", "add", "--cacert", ca, "--cert", "root.pem", "--key", "root-key.pem")[0] == 0
     assert Path(client.call_args.kwargs["tls"].cert).name == used
     assert client.call_args.kwargs["discover"] is False
+
+
+def test_unreadable_folder_nearby_does_not_stop_a_command_for_another_cluster(monkeypatch):
+    make_unreadable(Path("kv-production"), monkeypatch)
+    assert kv("cluster", "init", "kv1", "--dir", "mine")[0] == 0
+
+    monkeypatch.setenv("KV_CONFIG", "mine/admin.toml")
+    assert kv("cluster", "set", "log_level=debug")[0] == 0
+    assert "debug" in Path("mine", FILE_NAME).read_text()
+
+
+def test_quick_start_is_not_guessed_if_the_default_directory_is_unreadable(monkeypatch):
+    make_local("kv-quickstart")
+    make_unreadable(Path("kv-cluster"), monkeypatch)
+
+    assert folders.local_folder() == Path("kv-cluster")
+
+
+def test_unreadable_data_does_not_count_as_lost(monkeypatch):
+    make_local("kv-cluster")
+    topology = Topology.load(Path("kv-cluster"))
+    topology.data_dir("n2").mkdir(parents=True)
+    (topology.data_dir("n2") / "lock").touch()
+    make_unreadable(topology.data_dir("n3"), monkeypatch)
+
+    assert [topology.has_data(name) for name in topology.names] == [False, False, True]

@@ -18,6 +18,7 @@ from kvstore import write_failures
 from kvstore.client import Client
 from kvstore.errors import DeadlineExceeded, NotFound
 from tests.support.cli.command_tree import kv
+from tests.support.unreadable import make_unreadable
 
 OPTIONAL = {"KV_CACERT", "KV_CERT", "KV_KEY", "KV_REDIS_ENDPOINTS", "KV_ETCD_ENDPOINTS"}
 OF_ETCDCTL = {"ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY", "ETCDCTL_ENDPOINTS"}  # it warns of empty ones
@@ -178,3 +179,11 @@ def test_quickstart_names_a_remedy_for_changed_nodes(create, added, removed):
     assert "needs n1, n2, n3" in result.stderr
     assert main.run(shlex.split(result.stderr.rpartition(": kv ")[2])) == Exit.OK
     assert not cluster.topology.directory.exists()
+
+
+def test_unreadable_default_directory_does_not_replace_the_error(create, tmp_path, monkeypatch):
+    make_unreadable(tmp_path / "kv-cluster", monkeypatch)
+    monkeypatch.setattr("kvfleet.deploy.deployments.Deployments.restart", AsyncMock(side_effect=NotFound("none")))
+
+    assert main.run(["restart", "shop"]) == Exit.ABSENT
+    assert main.run(["cluster", "logs"]) == Exit.USAGE

@@ -415,6 +415,14 @@ def test_unreadable_unit_does_not_leave_a_running_node_without_its_keys(
     assert {path: path.read_bytes() for path in before} == before
 
 
+def test_unreadable_node_is_not_reported_as_uninstalled(kv: Kv, monkeypatch: pytest.MonkeyPatch) -> None:
+    install(kv)
+    make_unreadable(Path("host/etc/kvstore"), monkeypatch)
+
+    install(kv, "--uninstall", code=8)
+    assert b"Input/output error" in kv.output[-1]
+
+
 def test_a_bundle_runs_with_the_standard_library_alone(kv: Kv) -> None:
     command = [sys.executable, "-I", "-S", "kv-production/kv1.pyz", "--root", "host", "--dry-run"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)

@@ -78,7 +78,9 @@ class Inventory(NamedTuple):
 
 def installed_names(root: Path | None = None) -> list[str]:
     """The nodes that bundles have installed on this host."""
-    return sorted(path.parent.name for path in (root or Path("/")).glob("etc/kvstore/*/kvstore.toml"))
+    etc = (root or Path("/")) / "etc/kvstore"
+    folders = etc.iterdir() if is_dir(etc) else ()  # `glob` would skip what it cannot read
+    return sorted(folder.name for folder in folders if exists(folder / "kvstore.toml"))
 
 
 class Node:
