@@ -8,7 +8,7 @@ import shutil
 from collections.abc import Collection, Iterable, Sequence
 from fnmatch import fnmatch
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 from kvfleet.build import git
 from kvfleet.build.installers import CannotInstall
@@ -157,13 +157,23 @@ def _is_never_shipped(name: str) -> bool:
     return any(fnmatch(part, pattern) for part in Path(name).parts for pattern in _NEVER_SHIPPED_PATTERNS)
 
 
+def _refuse_unreadable(error: OSError) -> NoReturn:
+    raise CannotInstall(
+        f"cannot read {error.filename!r}: {error.strerror}. Make it readable, or move it out of the project"
+    )
+
+
 def _list_files(folder: Path, skipped: Sequence[str]) -> list[str]:
     names = []
-    for root, folders, files in os.walk(folder):
+    for root, folders, files in os.walk(folder, onerror=_refuse_unreadable):
+        # `os.walk` enters only the folders that stay in `folders`.
+        if "pyvenv.cfg" in files and root != str(folder):  # a virtual environment
+            folders.clear()
+            continue
+
         allowed = {name for name in (*folders, *files) if not any(fnmatch(name, pattern) for pattern in skipped)}
-        # `os.walk` enters only the folders that stay in this list. pyvenv.cfg marks a virtual environment.
-        folders[:] = [name for name in folders if name in allowed and not exists(Path(root, name, "pyvenv.cfg"))]
+        folders[:] = [name for name in folders if name in allowed]
         paths = [Path(root, name) for name in files if name in allowed]
-        inside = [path for path in paths if is_file(path) and path.resolve().is_relative_to(folder)]
+        inside = [path for path in paths if path.resolve().is_relative_to(folder) and is_file(path)]
         names += [path.relative_to(folder).as_posix() for path in inside]
     return names

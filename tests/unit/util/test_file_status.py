@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from kvfleet.build.installers import CannotInstall
 from kvfleet.build.project_files import shipped_files
 from kvstore.storage.disk import OsDisk
 from kvstore.util.file_status import exists, is_dir, is_file
@@ -48,3 +49,21 @@ def test_error_is_raised(unreadable, check):
 def test_release_is_not_built_without_an_unreadable_file(unreadable):
     with pytest.raises(OSError, match="unreadable.html"):
         asyncio.run(shipped_files(unreadable.parent))
+
+
+def test_release_is_not_built_without_an_unreadable_folder(tmp_path, monkeypatch):
+    (tmp_path / "pgdata").mkdir()
+    make_unreadable(tmp_path / "pgdata", monkeypatch)
+
+    with pytest.raises(CannotInstall, match="cannot read .*pgdata': Input/output error.* move it out of the project"):
+        asyncio.run(shipped_files(tmp_path))
+
+
+def test_link_that_leaves_the_project_need_not_be_readable(tmp_path, monkeypatch):
+    project = tmp_path / "project"
+    project.mkdir()
+    (project / "main.py").touch()
+    (project / "link").symlink_to(tmp_path / "private/file")
+    make_unreadable(project / "link", monkeypatch)
+
+    assert asyncio.run(shipped_files(project)) == ["main.py"]
