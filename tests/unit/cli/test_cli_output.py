@@ -59,7 +59,7 @@ class TestHelp:
 
     def test_reads_and_writes_do_not_import_what_only_errors_and_options_need(self) -> None:
         code = (
-            "import sys; before = set(sys.modules);"
+            "import asyncio, sys; before = set(sys.modules);"  # in Python 3.15, asyncio imports pathlib itself
             "import kvcli.main, kvcli.commands.get, kvcli.commands.put, kvstore.client._http.pool;"
             "print(*set(sys.modules) - before)"
         )
