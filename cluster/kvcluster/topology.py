@@ -292,7 +292,7 @@ class Topology:
         return self.home(name) / "data"
 
     def has_data(self, name: str) -> bool:
-        """Whether the node's data directory has any file besides its lock. One that cannot be read may have."""
+        """Whether the node's data directory has any file besides its lock. True if it cannot be read."""
         try:
             return any(path.name != "lock" for path in self.data_dir(name).iterdir())
         except FileNotFoundError, NotADirectoryError:

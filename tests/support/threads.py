@@ -1,4 +1,4 @@
-"""A process that Linux shows as a zombie although it runs, as it briefly shows every exiting process with threads."""
+"""A process whose main thread has exited. Linux shows it as a zombie, although another thread still runs."""
 
 import subprocess
 import sys

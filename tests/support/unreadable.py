@@ -1,4 +1,4 @@
-"""A file or folder that cannot be read. A mode cannot stand in for that, because it would not stop root."""
+"""Simulates a file or folder that cannot be read. `chmod` would not do, because root ignores permissions."""
 
 import errno
 import os
