@@ -3,20 +3,15 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final
 
-from kvstore.auth import Authenticator, Caller
 from kvstore.errors import KvError
 from kvstore.model.commands import Op
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import LeaseAnswer
 from kvstore.node.hinted.barrier import is_applied, write_refusal
 from kvstore.node.queries import Query
-from kvstore.node.store import NO_ACKS, Backup, NodeStore, Pending, Watch
+from kvstore.node.store import NO_ACKS, Backup, Pending, Watch
 from kvstore.service.store import Store
-from kvstore.util.tasks import Tasks
-
-_TASKS: Final = Tasks("ordered requests")
 
 
 class OrderedStore(Store):
@@ -25,12 +20,10 @@ class OrderedStore(Store):
     Level ONE never waits, and level ALL waits for the pending writes of all voters anyway.
     """
 
-    def __init__(
-        self, node: NodeStore, authenticator: Authenticator, caller: Caller | None, stamps: Sequence[Stamp]
-    ) -> None:
-        super().__init__(node, authenticator, caller)
+    def __init__(self, store: Store, stamps: Sequence[Stamp]) -> None:
+        super().__init__(store._node, store._authenticator, store.caller, store.tasks)
         self._loop = asyncio.get_running_loop()
-        self._awaited = [stamp for stamp in stamps if not is_applied(stamp, node.machine)]
+        self._awaited = [stamp for stamp in stamps if not is_applied(stamp, self._node.machine)]
 
     def pending_stamps(self) -> list[Stamp]:
         """The stamps that the client has to send again: their writes are neither applied nor abandoned."""
@@ -61,7 +54,7 @@ class OrderedStore(Store):
             else:
                 proceed()
 
-        _TASKS.start(wait())
+        self.tasks.start(wait())
 
     def submit(self, pending: Pending, ops: Sequence[Op], level: Level, deadline: float) -> None:
         def refuse(error: KvError) -> None:

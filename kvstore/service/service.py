@@ -11,6 +11,7 @@ from kvstore.errors import KvError
 from kvstore.node.store import NodeStore
 from kvstore.service.store import Store
 from kvstore.telemetry.slow_requests import SlowRequests
+from kvstore.util.tasks import Tasks
 
 
 class Service:
@@ -21,7 +22,8 @@ class Service:
     ) -> None:
         self.protocol = protocol
         self.authenticator = authenticator or Authenticator(node)
-        self.anonymous = Store(node, self.authenticator, None)
+        self._tasks = Tasks(f"{protocol} requests")
+        self.anonymous = Store(node, self.authenticator, None, self._tasks)
         """The store for requests without a caller. It refuses everything while auth is enabled."""
         self.audited = self.authenticator.audit is not None
         self.slow = slow or SlowRequests()
@@ -55,7 +57,7 @@ class Service:
         if store is None:
             if len(self._stores) >= limits.TOKENS_CACHED_MAX:
                 self._stores.clear()
-            store = Store(self.node, self.authenticator, caller)
+            store = Store(self.node, self.authenticator, caller, self._tasks)
             self._stores[caller] = store
         return store
 

@@ -1,6 +1,7 @@
 """The simulator itself: a seed determines its history, and all invariants hold."""
 
 import asyncio
+import gc
 import json
 import os
 import re
@@ -31,13 +32,12 @@ from kvstore.model.membership import Configuration, Member
 from kvstore.model.primitives import Stamp
 from kvstore.raft.core import LEADER
 from kvstore.raft.step import Stepper
-from kvstore.service import authorization
 from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.disk import LOST
 from kvstore.testing.invariants import Invariants, NodeMonitor
-from kvstore.testing.loop import SimLoop, VirtualTime
+from kvstore.testing.loop import SimLoop
 from tests.support.commands import SOURCES, environment
 from tests.support.harness.plans import fault, get, plan, put
 
@@ -117,17 +117,17 @@ def test_fast_path_of_the_raft_step_is_equivalent_to_the_full_step(monkeypatch, 
     assert [run(each).trace_hash for each in plans] == [each.trace_hash for each in mixed]
 
 
-def test_run_is_freed_although_a_killed_node_was_serving_a_write() -> None:
-    with deferred_gc():
-        loop = SimLoop(VirtualTime())
-        loop.call_soon(authorization._TASKS.start, asyncio.Event().wait())
-        loop.run_until_complete(asyncio.sleep(1))
-        loop.kill()
+@pytest.mark.parametrize("seeds", [[0], pytest.param(range(1, 40), marks=pytest.mark.long)])
+def test_run_is_freed(seeds) -> None:
+    """The tasks of a killed node never end, so a global reference to one would keep the whole run in memory."""
+    for seed in seeds:
+        with deferred_gc():
+            simulate(seed, members=True)
+            # While older objects are frozen, only the run's objects are listed.
+            loops = weakref.WeakSet(each for each in gc.get_objects() if type(each) is SimLoop)
+            assert loops
 
-        reference = weakref.ref(loop)
-        del loop
-
-    assert reference() is None
+        assert not loops, seed
 
 
 def test_every_workload_checks_something() -> None:

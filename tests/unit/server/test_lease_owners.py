@@ -8,7 +8,7 @@ from kvstore.errors import Forbidden
 from kvstore.model import commands
 from kvstore.model.auth import USER_REVOKE
 from kvstore.model.idempotency import user_scoped_key
-from kvstore.service.store import Store
+from kvstore.service.service import Service
 from kvstore.state.machine import Machine
 from tests.support.servers.accounts import Accounts
 
@@ -23,7 +23,8 @@ def accounts():
 
 
 async def write(accounts, user, op):
-    store = Store(accounts.store, accounts.gate, accounts.gate.caller(f"Bearer {accounts.token(user)}", None))
+    service = Service("http", accounts.store, accounts.gate)
+    store = service.store(service.authenticate(f"Bearer {accounts.token(user)}", None))
     return (await store.write(op, timeout_s=60)).result
 
 

@@ -19,9 +19,6 @@ from kvjepsen.simulator.planning.generator import make_schedule
 from kvjepsen.simulator.planning.plan import Schedule
 from kvjepsen.simulator.running.run import Result, describe_failure, run, simulate
 from kvjepsen.simulator.running.shrink import shrink
-from kvstore.etcd import key_calls
-from kvstore.http import kv
-from kvstore.service import authorization, ordered_store
 from kvstore.util.plurals import plural
 
 
@@ -38,19 +35,10 @@ def deferred_gc() -> Iterator[None]:
     try:
         yield
     finally:
-        _forget_killed_tasks()
         gc.collect()
         gc.unfreeze()
         if was_enabled:
             gc.enable()
-
-
-def _forget_killed_tasks() -> None:
-    """Remove the tasks of killed nodes from their modules' `Tasks`. They never end, and each holds its whole run."""
-    for module in (authorization, key_calls, kv, ordered_store):
-        for task in module._TASKS:
-            if task.get_loop().is_closed():
-                del module._TASKS._running[task]
 
 
 def _simulate_with_deferred_gc(seed: int, members: bool, mutant: str | None) -> Result:
