@@ -166,13 +166,13 @@ def _refuse_unreadable(error: OSError) -> NoReturn:
 def _list_files(folder: Path, skipped: Sequence[str]) -> list[str]:
     names = []
     for root, folders, files in os.walk(folder, onerror=_refuse_unreadable):
-        # `os.walk` enters only the folders that stay in `folders`.
-        if "pyvenv.cfg" in files and root != str(folder):  # a virtual environment
-            folders.clear()
-            continue
-
         allowed = {name for name in (*folders, *files) if not any(fnmatch(name, pattern) for pattern in skipped)}
-        folders[:] = [name for name in folders if name in allowed]
+
+        # `os.walk` enters only the folders that stay in `folders`. `isfile` is false in an unreadable folder, which
+        # `os.walk` then reports.
+        virtual_environments = {name for name in folders if os.path.isfile(Path(root, name, "pyvenv.cfg"))}
+        folders[:] = [name for name in folders if name in allowed and name not in virtual_environments]
+
         paths = [Path(root, name) for name in files if name in allowed]
         inside = [path for path in paths if path.resolve().is_relative_to(folder) and is_file(path)]
         names += [path.relative_to(folder).as_posix() for path in inside]

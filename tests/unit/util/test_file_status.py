@@ -1,6 +1,7 @@
 """A file that cannot be read raises OSError, and does not count as missing."""
 
 import asyncio
+import os
 
 import pytest
 
@@ -57,6 +58,17 @@ def test_release_is_not_built_without_an_unreadable_folder(tmp_path, monkeypatch
 
     with pytest.raises(CannotInstall, match="cannot read .*pgdata': Input/output error.* move it out of the project"):
         asyncio.run(shipped_files(tmp_path))
+
+
+def test_virtual_environment_need_not_be_listable(tmp_path, monkeypatch):
+    (tmp_path / "main.py").touch()
+    (tmp_path / "env").mkdir()
+    (tmp_path / "env/pyvenv.cfg").touch()
+    real_stat = os.stat
+    make_unreadable(tmp_path / "env", monkeypatch)
+    monkeypatch.setattr(os, "stat", real_stat)  # as with mode 0711
+
+    assert asyncio.run(shipped_files(tmp_path)) == ["main.py"]
 
 
 def test_link_that_leaves_the_project_need_not_be_readable(tmp_path, monkeypatch):
