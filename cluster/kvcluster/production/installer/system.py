@@ -102,8 +102,8 @@ def read_text(path: Path) -> str:
 
 
 def write_text(path: Path, content: str, mode: int = 0o644, group: int = -1) -> None:
-    """Replace a file atomically. `kvstore.util.atomic_file` does the same, but cannot be imported before kvstore is
-    installed.
+    """Replace a file atomically. Unlike `kvstore.util.atomic_file`, it sets the group, and it replaces a symbolic link
+    instead of following it, because it runs as root.
     """
     descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
     try:
