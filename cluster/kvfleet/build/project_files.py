@@ -8,7 +8,7 @@ import shutil
 from collections.abc import Collection, Iterable, Sequence
 from fnmatch import fnmatch
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Final
 
 from kvfleet.build import git
 from kvfleet.build.installers import CannotInstall
@@ -17,7 +17,7 @@ from kvstore.util.file_status import exists, is_dir, is_file
 
 # Never shipped: secrets, and what belongs to one machine. Without git, also what it would usually ignore.
 _NEVER_SHIPPED_PATTERNS: Final = (".env", ".env.*", ".envrc", ".git", ".venv", "__pycache__")
-_GENERATED_PATTERNS: Final = ("node_modules", "*.egg-info", ".*_cache", ".tox", ".hg", "*.sqlite3")
+_GENERATED_PATTERNS: Final = ("node_modules", "*.egg-info", ".*_cache", ".tox", ".hg", "*.sqlite3", "lost+found")
 _NAMES_SHOWN_MAX: Final = 20
 # setuptools adds these to the next wheel, although their sources may have been deleted since.
 _STALE_BUILD_OUTPUT: Final = re.compile(r"build/(lib|lib\..*|bdist\..*|temp\..*|scripts-.*)/|(.*/)?[^/]*\.egg-info/")
@@ -123,7 +123,7 @@ async def clean_copy(folder: Path, root: Path, target: Path, extra: Iterable[Pat
         await git.git(work_tree, "clone", "--quiet", "--shared", "--no-checkout", "--", ".", str(target))
         await git.git(target, "reset", "--quiet")
     else:
-        names = _list_files(root, _NEVER_SHIPPED_PATTERNS + _GENERATED_PATTERNS)
+        names = _list_files(root, _NEVER_SHIPPED_PATTERNS + _GENERATED_PATTERNS, required=folder)
 
     for path in {*(root / name for name in names), *extra}:
         stale = path.is_relative_to(folder) and _STALE_BUILD_OUTPUT.match(path.relative_to(folder).as_posix())
@@ -157,15 +157,20 @@ def _is_never_shipped(name: str) -> bool:
     return any(fnmatch(part, pattern) for part in Path(name).parts for pattern in _NEVER_SHIPPED_PATTERNS)
 
 
-def _refuse_unreadable(error: OSError) -> NoReturn:
-    raise CannotInstall(
-        f"cannot read {error.filename!r}: {error.strerror}. Make it readable, or move it out of the project"
-    )
+def _list_files(folder: Path, skipped: Sequence[str], required: Path | None = None) -> list[str]:
+    """The files below `folder`, except those that match `skipped`. Raises CannotInstall if a folder in `required`, by
+    default any, is unreadable.
+    """
 
+    def refuse_unreadable(error: OSError) -> None:
+        if Path(error.filename).is_relative_to(required or folder):
+            raise CannotInstall(
+                f"cannot read {error.filename!r}: {error.strerror}. Move it out of the project. "
+                "In a git repository, it is enough to ignore it and to keep it out of --include"
+            )
 
-def _list_files(folder: Path, skipped: Sequence[str]) -> list[str]:
     names = []
-    for root, folders, files in os.walk(folder, onerror=_refuse_unreadable):
+    for root, folders, files in os.walk(folder, onerror=refuse_unreadable):
         allowed = {name for name in (*folders, *files) if not any(fnmatch(name, pattern) for pattern in skipped)}
 
         # `os.walk` enters only the folders that stay in `folders`. `isfile` is false in an unreadable folder, which

@@ -6,7 +6,7 @@ import os
 import pytest
 
 from kvfleet.build.installers import CannotInstall
-from kvfleet.build.project_files import shipped_files
+from kvfleet.build.project_files import clean_copy, shipped_files
 from kvstore.storage.disk import OsDisk
 from kvstore.util.file_status import exists, is_dir, is_file
 from tests.support.unreadable import make_unreadable
@@ -56,8 +56,30 @@ def test_release_is_not_built_without_an_unreadable_folder(tmp_path, monkeypatch
     (tmp_path / "pgdata").mkdir()
     make_unreadable(tmp_path / "pgdata", monkeypatch)
 
-    with pytest.raises(CannotInstall, match="cannot read .*pgdata': Input/output error.* move it out of the project"):
+    with pytest.raises(CannotInstall, match="cannot read .*pgdata': Input/output error.* out of the project.*git"):
         asyncio.run(shipped_files(tmp_path))
+
+
+def test_project_may_be_the_root_of_a_file_system(tmp_path, monkeypatch):
+    (tmp_path / "main.py").touch()
+    (tmp_path / "lost+found").mkdir()
+    make_unreadable(tmp_path / "lost+found", monkeypatch)
+
+    assert asyncio.run(shipped_files(tmp_path)) == ["main.py"]
+
+
+def test_unreadable_folder_of_a_workspace_stops_only_the_build_of_its_member(tmp_path, monkeypatch):
+    workspace = tmp_path / "workspace"
+    (workspace / "database/pgdata").mkdir(parents=True)
+    (workspace / "app").mkdir()
+    (workspace / "app/main.py").touch()
+    make_unreadable(workspace / "database/pgdata", monkeypatch)
+
+    copy = asyncio.run(clean_copy(workspace / "app", workspace, tmp_path / "copy"))
+    assert os.listdir(copy) == ["main.py"]
+
+    with pytest.raises(CannotInstall, match="cannot read .*pgdata"):
+        asyncio.run(clean_copy(workspace / "database", workspace, tmp_path / "other-copy"))
 
 
 def test_virtual_environment_need_not_be_listable(tmp_path, monkeypatch):
