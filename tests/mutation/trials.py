@@ -79,6 +79,8 @@ def measure_coverage(items: Sequence[pytest.Item], mutants: Sequence[Mutant]) ->
     def work() -> Iterator[Any]:
         files = {path: str(path.absolute()) for path in {mutant.path for mutant in mutants}}
         tracer = coverage.Coverage(data_file=None, config_file=False, include=list(files.values()))
+        tracer.set_option("run:core", "ctrace")  # the default core records a line only for the first test that runs it
+
         seconds = {}
         with tracer.collect():
             for item, following in zip_longest(items, items[1:]):

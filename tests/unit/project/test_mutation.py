@@ -71,6 +71,16 @@ def test_coverage_is_reused_only_for_the_same_mutants(module):
     assert fingerprint(mutants) != fingerprint(mutants_of(module))
 
 
+def test_line_is_covered_by_every_test_that_runs_it(module, monkeypatch):
+    module.write_text("def run():\n    print()\n", encoding="utf-8")
+    run = runpy.run_path(str(module))["run"]
+    (mutant,) = mutants_of(module)
+    monkeypatch.setattr(trials, "_passes", lambda *_: run() is None)
+
+    measured = trials.measure_coverage([Mock(nodeid="first"), Mock(nodeid="second")], [mutant])
+    assert {test: lines for test, _, lines in measured} == {"first": [mutant.line_id], "second": [mutant.line_id]}
+
+
 @pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
 def test_only_changed_lines_and_new_files_are_mutated(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
