@@ -90,7 +90,12 @@ class VirtualTime:
     def run(self, done: Callable[[], bool], until: float) -> None:
         """Run callbacks until `done()`. Raises NothingLeft, or OutOfTime at the virtual time `until`."""
         ready = self._ready
+
+        # A thread has one running loop and one current task, so those of the caller are set aside.
         outer_loop = events._get_running_loop()
+        outer_task = None if outer_loop is None else asyncio.current_task()
+        if outer_task is not None:
+            asyncio._leave_task(outer_task.get_loop(), outer_task)
         events._set_running_loop(None)
         current: SimLoop | None = None
 
@@ -122,6 +127,8 @@ class VirtualTime:
                     loop.execute(callback, handle.args, handle.context)
         finally:
             events._set_running_loop(outer_loop)
+            if outer_task is not None:
+                asyncio._enter_task(outer_task.get_loop(), outer_task)
 
     def stop(self) -> None:
         """Discard all pending callbacks and timers."""

@@ -1,4 +1,4 @@
-"""Killing a simulated process leaves no coroutine for the garbage collector to close."""
+"""The simulated loop: it runs inside a real one, and a kill leaves no coroutine for the garbage collector to close."""
 
 import asyncio
 import inspect
@@ -63,3 +63,13 @@ def test_kill_closes_a_task_that_a_pause_kept_from_starting():
     loop.kill()
 
     assert inspect.getcoroutinestate(coroutine) == inspect.CORO_CLOSED
+
+
+def test_simulation_can_run_inside_a_task_of_a_real_loop() -> None:
+    async def simulate() -> None:
+        outer_task = asyncio.current_task()
+        loop = SimLoop(VirtualTime())
+        assert loop.run_until_complete(asyncio.sleep(60, "slept")) == "slept"
+        assert asyncio.current_task() is outer_task
+
+    asyncio.run(simulate())
