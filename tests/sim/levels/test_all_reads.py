@@ -6,7 +6,7 @@ from contextlib import nullcontext
 import pytest
 
 from kvjepsen.mutants.rules import MUTANTS
-from kvstore.errors import MembersUnreachable
+from kvstore.errors import KvError, MembersUnreachable
 from kvstore.model import commands, steps
 from kvstore.node import peer_api
 from kvstore.transport.messages import Append, Call
@@ -117,3 +117,24 @@ def test_every_voter_has_a_key_of_another_type_after_it_was_read(cluster):
 
     value(cluster, near, b"set", ALL)
     assert b"set" in cluster.node(far).machine.names(b"", None)
+
+
+@pytest.mark.parametrize("cut_off_after_s", [0.03, 0.05, 0.07, 0.09])
+def test_retired_member_that_is_cut_off_fails_the_read_with_an_error_of_level_all(cluster, cut_off_after_s):
+    leader, retired, other = leader_and_followers(cluster)
+    deadline = cluster.processes[leader].loop.time() + 2
+    cluster.run(cluster.call(leader, lambda node: node.membership._retirement.retire(retired, deadline)))
+    for peer in (leader, other):
+        cluster.network.extra_s[retired, peer] = 0.02  # so each step of the read takes this long
+
+    reading = start_reads(cluster, retired, timeouts_s=[5.0])
+    cluster.run_for(cut_off_after_s)
+    for peer in (leader, other):
+        cluster.network.block(retired, peer)
+        cluster.network.block(peer, retired)
+
+    (answer,) = cluster.run(reading)
+    if isinstance(answer, KvError):
+        assert answer.required == 3, answer
+    else:
+        assert answer.record.value == b"old"
