@@ -130,6 +130,8 @@ class SnapshotStore:
         self._latest: SnapshotInfo | None = None
         self._damaged: SnapshotInfo | None = None  # the last one found damaged; it counts only while it is `_latest`
         self._temporary_keys: dict[str, int] = {}  # the encryption key of each unfinished file, by path
+        # Files that were renamed, but whose directory could not be synced. A restart may load one of them.
+        self._unsynced: tuple[SnapshotInfo, ...] = ()
 
         self.request_verification: Callable[[], object] = lambda: None
         """Called on the event loop when the newest snapshot may be damaged. It should lead to `find_new_damage`."""
@@ -200,20 +202,20 @@ class SnapshotStore:
 
     @property
     def uses_active_key(self) -> bool:
-        """Whether the newest snapshot is encrypted with the vault's active key.
+        """Whether each snapshot that a restart may load is encrypted with the vault's active key.
 
         It is also true if there is no snapshot, or if the snapshot is unencrypted and no key is active.
         """
-        newest = self.latest()
-        return newest is None or newest.key_id == self._vault.active
+        return all(key_id == self._vault.active for key_id in self._stored_key_ids())
 
     @property
     def key_ids(self) -> list[int]:
-        """The encryption key of the newest snapshot, and of each one that is being written or received."""
-        # Read these before the newest, or a snapshot that another thread finishes in between would be missed.
-        unfinished = list(self._temporary_keys.values())
-        newest = self.latest()
-        return unfinished if newest is None else [*unfinished, newest.key_id]
+        """The encryption key of each snapshot that a restart may load, or that is being written or received."""
+        # They are read in the order of a snapshot's stages, so that none is missed while another thread finishes it.
+        return [*self._temporary_keys.values(), *self._stored_key_ids()]
+
+    def _stored_key_ids(self) -> list[int]:
+        return [info.key_id for info in (*self._unsynced, self.latest()) if info is not None]
 
     def free_bytes(self) -> int:
         """The free space of the disk that holds the snapshots. Raises OSError."""
@@ -300,9 +302,16 @@ class SnapshotStore:
             if stored is not None and not self._replaces(info, stored):
                 self._disk.remove(temporary)
                 return stored
+
+            for failed in self._unsynced:
+                if failed.path > info.path and self._disk.exists(failed.path):
+                    self._disk.remove(failed.path)  # a restart would prefer it to this one
+
             self._disk.rename(temporary, info.path)
+            self._unsynced += (info,)
             self._disk.sync_dir(self._directory)  # before older ones are removed, or a crash could leave none
             self._latest = info
+            self._unsynced = ()
         self._remove_older(os.path.basename(info.path))  # without the lock: this takes up to a second for each GiB
         return info
 
@@ -311,7 +320,7 @@ class SnapshotStore:
         stored_end = EntryId(stored.index, stored.term)
         if new_end != stored_end:
             return new_end > stored_end  # the log may no longer reach back to an older snapshot
-        return new.key_id != stored.key_id or self.is_damaged
+        return self.is_damaged or any(old.key_id != new.key_id for old in (*self._unsynced, stored))
 
     def discard(self, temporary: str) -> None:
         """Remove a temporary file, unless it has been renamed."""

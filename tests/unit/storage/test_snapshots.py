@@ -16,7 +16,7 @@ from kvstore.storage.snapshots import SnapshotStore
 from kvstore.testing.disk import KEPT, LOST, Fate, PowerLoss, SimDisk
 from tests.support.store.journal_model import node_disk
 from tests.support.store.snapshot_files import FRAMES, MEMBERS, read_chunks, save
-from tests.support.store.vaults import vault
+from tests.support.store.vaults import ring, vault
 
 DIRECTORY = "data/snapshots"
 
@@ -405,3 +405,26 @@ def test_large_snapshot_is_synced_while_it_is_written(monkeypatch: pytest.Monkey
     assert list(store.frames(writer.commit())) == frames
     assert not store.writes_large_snapshot
     assert disk.open_files == 0
+
+
+@pytest.mark.parametrize("failed_index", [10, 11, 12], ids=["same name", "name of the next", "newer than the next"])
+@pytest.mark.parametrize("next_index", [10, 11])
+def test_key_of_a_snapshot_whose_rename_was_not_synced_is_in_use_until_the_next_one(failed_index, next_index) -> None:
+    disk = node_disk()
+    keys = vault(1)
+    store = SnapshotStore(disk, DIRECTORY, keys)
+    save(store, index=10, frames=FRAMES)
+
+    keys.replace(ring(2, 1))
+    disk.failing["sync_dir"] = errno.EIO
+    with pytest.raises(OSError, match="Input/output error"):
+        save(store, index=failed_index, frames=FRAMES)
+    disk.failing.clear()
+
+    keys.replace(ring(1, 2))
+    assert (set(store.key_ids), store.uses_active_key) == ({1, 2}, False)
+
+    newest = save(store, index=next_index, frames=FRAMES)
+    assert (store.key_ids, store.uses_active_key) == ([1], True)
+    for fate in crash_outcomes():
+        assert SnapshotStore(disk.after_crash(fate), DIRECTORY, vault(1)).latest() == newest
