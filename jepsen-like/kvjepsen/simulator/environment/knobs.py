@@ -101,6 +101,12 @@ def draw_knobs(seed: int, *, refusals: bool, random_requests: bool = False) -> d
             knob_rng = random.Random(f"{seed} {name}")  # so that a new knob leaves the others as they are
             if knob_rng.random() < share:
                 knobs[name] = knob_rng.choice(values)
+
+    # As with the real values, a node sends fewer batches ahead than a session keeps answers. Otherwise later batches
+    # could fill the session, and the one that must raise its floor would be refused for as long as it is retried.
+    if answers_max := knobs.get("session_answers_max"):
+        window = knobs.get("ATOMIC_BATCH_SESSION_WRITES_MAX", answers_max)
+        knobs["ATOMIC_BATCH_SESSION_WRITES_MAX"] = min(window, answers_max - 1)
     return knobs
 
 

@@ -16,6 +16,7 @@ from kvjepsen.simulator.environment.knobs import (
     knobs_set,
     namespaces,
 )
+from kvstore import limits
 from kvstore.model import settings
 from kvstore.node import node
 from kvstore.node.membership import overview
@@ -124,3 +125,10 @@ def test_knobs_reach_imported_names_and_end_with_their_block():
     with knobs_set({"DIGEST_EVERY_ENTRIES": 4, "tombstones_max": 2}):
         assert values() == (4, 4, 2)
     assert values() == before
+
+
+def test_batches_of_a_node_never_fill_its_session():
+    for seed in range(200):
+        drawn = draw_knobs(seed, refusals=True)
+        window = drawn.get("ATOMIC_BATCH_SESSION_WRITES_MAX", limits.ATOMIC_BATCH_SESSION_WRITES_MAX)
+        assert window < drawn.get("session_answers_max", settings._DEFAULTS["session_answers_max"]), seed
