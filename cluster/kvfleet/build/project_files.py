@@ -16,8 +16,8 @@ from kvstore.util import secret_files
 from kvstore.util.file_status import exists, is_dir, is_file
 
 # Never shipped: secrets, and what belongs to one machine. Without git, also what it would usually ignore.
-_NEVER_SHIPPED_PATTERNS: Final = (".env", ".env.*", ".envrc", ".git", ".venv", "__pycache__")
-_GENERATED_PATTERNS: Final = ("node_modules", "*.egg-info", ".*_cache", ".tox", ".hg", "*.sqlite3", "lost+found")
+_NEVER_SHIPPED_PATTERNS: Final = (".env", ".env.*", ".envrc", ".git", ".venv", "__pycache__", "lost+found")
+_GENERATED_PATTERNS: Final = ("node_modules", "*.egg-info", ".*_cache", ".tox", ".hg", "*.sqlite3")
 _NAMES_SHOWN_MAX: Final = 20
 # setuptools adds these to the next wheel, although their sources may have been deleted since.
 _STALE_BUILD_OUTPUT: Final = re.compile(r"build/(lib|lib\..*|bdist\..*|temp\..*|scripts-.*)/|(.*/)?[^/]*\.egg-info/")
@@ -158,12 +158,13 @@ def _is_never_shipped(name: str) -> bool:
 
 
 def _list_files(folder: Path, skipped: Sequence[str], required: Path | None = None) -> list[str]:
-    """The files below `folder`, except those that match `skipped`. Raises CannotInstall if a folder in `required`, by
-    default any, is unreadable.
+    """The files below `folder`, except those that match `skipped`. Raises CannotInstall if a part of `required`, by
+    default `folder`, is unreadable.
     """
+    required = required or folder
 
     def refuse_unreadable(error: OSError) -> None:
-        if Path(error.filename).is_relative_to(required or folder):
+        if Path(error.filename).is_relative_to(required) or required.is_relative_to(error.filename):
             raise CannotInstall(
                 f"cannot read {error.filename!r}: {error.strerror}. Move it out of the project. "
                 "In a git repository, it is enough to ignore it and to keep it out of --include"
@@ -178,7 +179,10 @@ def _list_files(folder: Path, skipped: Sequence[str], required: Path | None = No
         virtual_environments = {name for name in folders if os.path.isfile(Path(root, name, "pyvenv.cfg"))}
         folders[:] = [name for name in folders if name in allowed and name not in virtual_environments]
 
-        paths = [Path(root, name) for name in files if name in allowed]
-        inside = [path for path in paths if path.resolve().is_relative_to(folder) and is_file(path)]
-        names += [path.relative_to(folder).as_posix() for path in inside]
+        for path in (Path(root, name) for name in files if name in allowed):
+            try:
+                if path.resolve().is_relative_to(folder) and is_file(path):
+                    names.append(path.relative_to(folder).as_posix())
+            except OSError as error:
+                refuse_unreadable(error)
     return names

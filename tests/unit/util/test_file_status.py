@@ -2,11 +2,12 @@
 
 import asyncio
 import os
+from pathlib import Path
 
 import pytest
 
 from kvfleet.build.installers import CannotInstall
-from kvfleet.build.project_files import clean_copy, shipped_files
+from kvfleet.build.project_files import clean_copy, included_files, shipped_files
 from kvstore.storage.disk import OsDisk
 from kvstore.util.file_status import exists, is_dir, is_file
 from tests.support.unreadable import make_unreadable
@@ -48,7 +49,7 @@ def test_error_is_raised(unreadable, check):
 
 
 def test_release_is_not_built_without_an_unreadable_file(unreadable):
-    with pytest.raises(OSError, match="unreadable.html"):
+    with pytest.raises(CannotInstall, match="unreadable.html"):
         asyncio.run(shipped_files(unreadable.parent))
 
 
@@ -60,17 +61,21 @@ def test_release_is_not_built_without_an_unreadable_folder(tmp_path, monkeypatch
         asyncio.run(shipped_files(tmp_path))
 
 
-def test_project_may_be_the_root_of_a_file_system(tmp_path, monkeypatch):
-    (tmp_path / "main.py").touch()
-    (tmp_path / "lost+found").mkdir()
-    make_unreadable(tmp_path / "lost+found", monkeypatch)
+def test_project_or_included_folder_may_be_the_root_of_a_file_system(tmp_path, monkeypatch):
+    volume = tmp_path / "volume"
+    (volume / "lost+found").mkdir(parents=True)
+    (volume / "main.py").touch()
+    make_unreadable(volume / "lost+found", monkeypatch)
 
-    assert asyncio.run(shipped_files(tmp_path)) == ["main.py"]
+    assert asyncio.run(shipped_files(volume)) == ["main.py"]
+    assert included_files(tmp_path, ["volume"]) == ["volume/main.py"]
 
 
-def test_unreadable_folder_of_a_workspace_stops_only_the_build_of_its_member(tmp_path, monkeypatch):
+@pytest.mark.parametrize("create", [Path.mkdir, Path.touch])
+def test_unreadable_part_of_a_workspace_stops_only_the_build_of_its_member(tmp_path, monkeypatch, create):
     workspace = tmp_path / "workspace"
-    (workspace / "database/pgdata").mkdir(parents=True)
+    (workspace / "database").mkdir(parents=True)
+    create(workspace / "database/pgdata")
     (workspace / "app").mkdir()
     (workspace / "app/main.py").touch()
     make_unreadable(workspace / "database/pgdata", monkeypatch)
@@ -82,13 +87,26 @@ def test_unreadable_folder_of_a_workspace_stops_only_the_build_of_its_member(tmp
         asyncio.run(clean_copy(workspace / "database", workspace, tmp_path / "other-copy"))
 
 
+def make_unlistable(folder, monkeypatch):
+    """Like mode 0711."""
+    real_stat = os.stat
+    make_unreadable(folder, monkeypatch)
+    monkeypatch.setattr(os, "stat", real_stat)
+
+
+def test_unlistable_folder_above_a_member_stops_its_build(tmp_path, monkeypatch):
+    (tmp_path / "workspace/packages/app").mkdir(parents=True)
+    make_unlistable(tmp_path / "workspace/packages", monkeypatch)
+
+    with pytest.raises(CannotInstall, match="cannot read .*packages'"):
+        asyncio.run(clean_copy(tmp_path / "workspace/packages/app", tmp_path / "workspace", tmp_path / "copy"))
+
+
 def test_virtual_environment_need_not_be_listable(tmp_path, monkeypatch):
     (tmp_path / "main.py").touch()
     (tmp_path / "env").mkdir()
     (tmp_path / "env/pyvenv.cfg").touch()
-    real_stat = os.stat
-    make_unreadable(tmp_path / "env", monkeypatch)
-    monkeypatch.setattr(os, "stat", real_stat)  # as with mode 0711
+    make_unlistable(tmp_path / "env", monkeypatch)
 
     assert asyncio.run(shipped_files(tmp_path)) == ["main.py"]
 
