@@ -308,7 +308,8 @@ class SnapshotStore:
                     self._disk.remove(failed.path)  # a restart would prefer it to this one
 
             self._disk.rename(temporary, info.path)
-            self._unsynced += (info,)
+            if info not in self._unsynced:
+                self._unsynced += (info,)
             self._disk.sync_dir(self._directory)  # before older ones are removed, or a crash could leave none
             self._latest = info
             self._unsynced = ()

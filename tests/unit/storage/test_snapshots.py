@@ -417,12 +417,13 @@ def test_key_of_a_snapshot_whose_rename_was_not_synced_is_in_use_until_the_next_
 
     keys.replace(ring(2, 1))
     disk.failing["sync_dir"] = errno.EIO
-    with pytest.raises(OSError, match="Input/output error"):
-        save(store, index=failed_index, frames=FRAMES)
+    for _ in range(2):
+        with pytest.raises(OSError, match="Input/output error"):
+            save(store, index=failed_index, frames=FRAMES)
     disk.failing.clear()
 
     keys.replace(ring(1, 2))
-    assert (set(store.key_ids), store.uses_active_key) == ({1, 2}, False)
+    assert (sorted(store.key_ids), store.uses_active_key) == ([1, 2], False)
 
     newest = save(store, index=next_index, frames=FRAMES)
     assert (store.key_ids, store.uses_active_key) == ([1], True)
