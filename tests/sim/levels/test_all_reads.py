@@ -6,6 +6,7 @@ from contextlib import nullcontext
 import pytest
 
 from kvjepsen.mutants.rules import MUTANTS
+from kvstore import limits
 from kvstore.errors import KvError, MembersUnreachable
 from kvstore.model import commands, steps
 from kvstore.node import peer_api
@@ -119,11 +120,24 @@ def test_every_voter_has_a_key_of_another_type_after_it_was_read(cluster):
     assert b"set" in cluster.node(far).machine.names(b"", None)
 
 
+def retire(cluster, name):
+    leader = cluster.leader()
+    deadline = cluster.processes[leader].loop.time() + 2
+    cluster.run(cluster.call(leader, lambda node: node.membership._retirement.retire(name, deadline)))
+
+
+def test_read_on_a_retired_member_counts_once_towards_the_limit(cluster, monkeypatch):
+    _, retired, _ = leader_and_followers(cluster)
+    retire(cluster, retired)
+    monkeypatch.setattr(limits, "READS_PENDING_MAX", 1)
+
+    assert value(cluster, retired, b"k", ALL) == b"old"
+
+
 @pytest.mark.parametrize("cut_off_after_s", [0.03, 0.05, 0.07, 0.09])
 def test_retired_member_that_is_cut_off_fails_the_read_with_an_error_of_level_all(cluster, cut_off_after_s):
     leader, retired, other = leader_and_followers(cluster)
-    deadline = cluster.processes[leader].loop.time() + 2
-    cluster.run(cluster.call(leader, lambda node: node.membership._retirement.retire(retired, deadline)))
+    retire(cluster, retired)
     for peer in (leader, other):
         cluster.network.extra_s[retired, peer] = 0.02  # so each step of the read takes this long
 
