@@ -75,6 +75,7 @@ def test_line_is_covered_by_every_test_that_runs_it(module, monkeypatch):
     module.write_text("def run():\n    print()\n", encoding="utf-8")
     run = runpy.run_path(str(module))["run"]
     (mutant,) = mutants_of(module)
+    monkeypatch.setattr(trials, "_in_child", lambda work: list(work()))  # this process has threads, so it must not fork
     monkeypatch.setattr(trials, "_passes", lambda *_: run() is None)
 
     measured = trials.measure_coverage([Mock(nodeid="first"), Mock(nodeid="second")], [mutant])

@@ -429,3 +429,20 @@ def test_key_of_a_snapshot_whose_rename_was_not_synced_is_in_use_until_the_next_
     assert (store.key_ids, store.uses_active_key) == ([1], True)
     for fate in crash_outcomes():
         assert SnapshotStore(disk.after_crash(fate), DIRECTORY, vault(1)).latest() == newest
+
+
+def test_only_snapshot_survives_failed_attempts_to_encrypt_it_anew() -> None:
+    disk = node_disk()
+    keys = vault(1)
+    store = SnapshotStore(disk, DIRECTORY, keys)
+    save(store, index=10, frames=FRAMES)
+
+    keys.replace(ring(2, 1))
+    for operation in ("sync_dir", "rename"):
+        disk.failing = {operation: errno.EIO}
+        with pytest.raises(OSError, match="Input/output error"):
+            save(store, index=10, frames=FRAMES)
+
+    for fate in crash_outcomes():
+        reopened = SnapshotStore(disk.after_crash(fate), DIRECTORY, keys)
+        assert list(reopened.frames(reopened.latest())) == FRAMES
