@@ -510,6 +510,6 @@ TestIdempotencyMachine = IdempotencyMachine.TestCase
 def test_machine_matches_the_model_for_two_hundred_thousand_steps() -> None:
     before = IdempotencyMachine.steps
     run_state_machine_as_test(
-        IdempotencyMachine, settings=settings(max_examples=2_200, stateful_step_count=100, deadline=None, database=None)
+        IdempotencyMachine, settings=settings(max_examples=2_500, stateful_step_count=100, deadline=None, database=None)
     )
     assert IdempotencyMachine.steps - before >= 200_000
