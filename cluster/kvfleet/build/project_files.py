@@ -158,8 +158,10 @@ def _is_never_shipped(name: str) -> bool:
 
 
 def _list_files(folder: Path, skipped: Sequence[str], required: Path | None = None) -> list[str]:
-    """The files below `folder`, except those that match `skipped`. Raises CannotInstall if a part of `required`, by
-    default `folder`, is unreadable.
+    """The files below `folder`, except those that match `skipped`.
+
+    Raises CannotInstall if anything in `required`, or a folder above it, is unreadable. Other unreadable files and
+    folders are left out. `required` defaults to `folder`.
     """
     required = required or folder
 

@@ -88,7 +88,7 @@ def test_unreadable_part_of_a_workspace_stops_only_the_build_of_its_member(tmp_p
 
 
 def make_unlistable(folder, monkeypatch):
-    """Like mode 0711."""
+    """Makes it an error to list `folder`, while its files can still be examined by name, as with mode 0711."""
     real_stat = os.stat
     make_unreadable(folder, monkeypatch)
     monkeypatch.setattr(os, "stat", real_stat)
