@@ -24,6 +24,7 @@ from typing import Any, Final, cast
 import msgspec
 
 from kvstore.testing.disk_queue import DiskQueue
+from kvstore.util.asyncio_state import AsyncioState
 
 RUNNING: Final = 0
 PAUSED: Final = 1
@@ -91,12 +92,7 @@ class VirtualTime:
         """Run callbacks until `done()`. Raises NothingLeft, or OutOfTime at the virtual time `until`."""
         ready = self._ready
 
-        # A thread has one running loop and one current task, so those of the caller are set aside.
-        outer_loop = events._get_running_loop()
-        outer_task = None if outer_loop is None else asyncio.current_task()
-        if outer_task is not None:
-            asyncio._leave_task(outer_task.get_loop(), outer_task)
-        events._set_running_loop(None)
+        callers_state = AsyncioState().swap()  # the caller may be a task of a real event loop
         current: SimLoop | None = None
 
         try:
@@ -126,9 +122,7 @@ class VirtualTime:
                     handle.callback = None
                     loop.execute(callback, handle.args, handle.context)
         finally:
-            events._set_running_loop(outer_loop)
-            if outer_task is not None:
-                asyncio._enter_task(outer_task.get_loop(), outer_task)
+            callers_state.swap()
 
     def stop(self) -> None:
         """Discard all pending callbacks and timers."""

@@ -14,7 +14,8 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from importlib import import_module
-from typing import Any, NamedTuple
+
+from kvstore.util.asyncio_state import AsyncioState
 
 
 def threads_are_greenlets() -> bool:
@@ -37,30 +38,8 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     return asyncio.SelectorEventLoop(Selector())
 
 
-class _AsyncioState(NamedTuple):
-    """What asyncio records for a thread."""
-
-    loop: asyncio.AbstractEventLoop | None = None
-    task: asyncio.Task[Any] | None = None
-    hooks: tuple[Any, ...] = (None, None)
-
-    def swap(self) -> _AsyncioState:
-        """Makes this the state of the thread, and returns the former one."""
-        loop = asyncio._get_running_loop()
-        task = None if loop is None else asyncio.current_task(loop)
-        former = _AsyncioState(loop, task, sys.get_asyncgen_hooks())
-        if loop is not None and task is not None:
-            asyncio._leave_task(loop, task)
-
-        asyncio._set_running_loop(self.loop)
-        sys.set_asyncgen_hooks(*self.hooks)
-        if self.loop is not None and self.task is not None:
-            asyncio._enter_task(self.loop, self.task)
-        return former
-
-
 # By greenlet of a loop: its own state while it is suspended, and that of the other greenlets while it runs.
-_inactive: dict[object, _AsyncioState] = {}
+_inactive: dict[object, AsyncioState] = {}
 _traced_threads: set[object] = set()  # their main greenlets
 
 
@@ -76,7 +55,7 @@ def private_asyncio_state() -> Iterator[None]:
         _traced_threads.add(main)
         greenlet.settrace(_tracer(greenlet.gettrace()))
 
-    _inactive[current] = _AsyncioState().swap()
+    _inactive[current] = AsyncioState().swap()
     try:
         yield
     finally:
