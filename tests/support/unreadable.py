@@ -20,3 +20,10 @@ def make_unreadable(unreadable: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
     for name in ("stat", "listdir", "scandir"):
         monkeypatch.setattr(os, name, partial(failing, getattr(os, name)))
+
+
+def make_unlistable(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes it an error to list `folder`, while its files can still be examined by name, as with mode 0711."""
+    real_stat = os.stat
+    make_unreadable(folder, monkeypatch)
+    monkeypatch.setattr(os, "stat", real_stat)

@@ -166,9 +166,12 @@ def _list_files(folder: Path, skipped: Sequence[str], required: Path | None = No
     required = required or folder
 
     def refuse_unreadable(error: OSError) -> None:
-        if Path(error.filename).is_relative_to(required) or required.is_relative_to(error.filename):
+        problem = f"cannot read {error.filename!r}: {error.strerror}"
+        if required.is_relative_to(error.filename):
+            raise CannotInstall(problem)
+        if Path(error.filename).is_relative_to(required):
             raise CannotInstall(
-                f"cannot read {error.filename!r}: {error.strerror}. Move it out of the project. "
+                f"{problem}. Move it out of the project. "
                 "In a git repository, it is enough to ignore it and to keep it out of --include"
             )
 
@@ -176,10 +179,8 @@ def _list_files(folder: Path, skipped: Sequence[str], required: Path | None = No
     for root, folders, files in os.walk(folder, onerror=refuse_unreadable):
         allowed = {name for name in (*folders, *files) if not any(fnmatch(name, pattern) for pattern in skipped)}
 
-        # `os.walk` enters only the folders that stay in `folders`. `isfile` is false in an unreadable folder, which
-        # `os.walk` then reports.
-        virtual_environments = {name for name in folders if os.path.isfile(Path(root, name, "pyvenv.cfg"))}
-        folders[:] = [name for name in folders if name in allowed and name not in virtual_environments]
+        # `os.walk` enters only the folders that stay in `folders`.
+        folders[:] = [name for name in folders if name in allowed and not _is_virtual_environment(Path(root, name))]
 
         for path in (Path(root, name) for name in files if name in allowed):
             try:
@@ -188,3 +189,8 @@ def _list_files(folder: Path, skipped: Sequence[str], required: Path | None = No
             except OSError as error:
                 refuse_unreadable(error)
     return names
+
+
+def _is_virtual_environment(folder: Path) -> bool:
+    # Unlike `is_file`, this is false in an unreadable folder. `os.walk` then tries to enter it, and reports it.
+    return os.path.isfile(folder / "pyvenv.cfg")
