@@ -4,7 +4,6 @@ import asyncio
 import io
 from unittest.mock import patch
 
-import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -14,7 +13,6 @@ from kvcli.transfer.data_files import from_file
 from kvcli.transfer.exporter import Exporter
 from kvcli.transfer.importer import Importer
 from kvstore import limits
-from kvstore.http import keyspace
 from kvstore.model import commands, steps, stream_actions, streams
 from kvstore.model.streams import event_id
 from tests.support.servers.memory_store import MemoryStore
@@ -108,9 +106,6 @@ async def export_and_import(source: MemoryStore, target: MemoryStore, form: str)
 
 @pytest.mark.parametrize("examples", [20, pytest.param(1_000, marks=pytest.mark.long)])
 def test_export_and_import_give_an_equal_store(examples: int) -> None:
-    # Annotations are evaluated at their first use. This one has a limit, which must not keep a patched value.
-    msgspec.json.Decoder(keyspace.RestoreBody)
-
     @settings(max_examples=examples)
     @given(
         stores,
