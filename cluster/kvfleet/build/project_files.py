@@ -37,11 +37,15 @@ async def shipped_files(folder: Path, *, tracked_only: bool = False) -> list[str
             continue
         if path.is_symlink() and not path.resolve().is_relative_to(folder):
             raise CannotInstall(f"{name!r} is a link that leads out of the project: ignore it in git, or copy the file")
-        if is_file(path):
-            names.append(name)
-        elif is_dir(path) and not folder.is_relative_to(path.resolve()):  # a submodule, or a link to a folder
-            inner_names = await shipped_files(path.resolve(), tracked_only=tracked_only)
-            names += [f"{name}/{inner_name}" for inner_name in inner_names]
+
+        try:
+            if is_file(path):
+                names.append(name)
+            elif is_dir(path) and not folder.is_relative_to(path.resolve()):  # a submodule, or a link to a folder
+                inner_names = await shipped_files(path.resolve(), tracked_only=tracked_only)
+                names += [f"{name}/{inner_name}" for inner_name in inner_names]
+        except OSError as error:
+            _refuse_unreadable(error, path, folder)
     return names
 
 
@@ -65,7 +69,7 @@ async def refuse_untracked_sources(folder: Path, included: Iterable[Path]) -> No
     if (work_tree := await git.work_tree_root(folder)) is None:
         return
 
-    names = {*await _repository_files(folder)} - {*await _repository_files(folder, tracked_only=True)}
+    names = {*await _repository_files(folder, folder)} - {*await _repository_files(folder, folder, tracked_only=True)}
     paths = {folder / name for name in names if not _is_never_shipped(name) and not _STALE_BUILD_OUTPUT.match(name)}
     if untracked := [str(path) for path in paths.difference(included) if not is_secret(path, work_tree)]:
         raise _untracked_error(untracked, ship_with="'git add'")  # --include takes only paths inside the project
@@ -92,6 +96,7 @@ def included_files(folder: Path, patterns: Sequence[str]) -> list[str]:
             paths = [path for path in folder.glob(pattern) if path.resolve().is_relative_to(folder)]
         except ValueError as error:
             raise CannotInstall(f"include: {pattern!r}: {error}") from None
+        paths = [path for path in paths if not _is_never_shipped(path.relative_to(folder).as_posix())]
 
         files = [path for path in paths if is_file(path)]
         files += [
@@ -101,11 +106,9 @@ def included_files(folder: Path, patterns: Sequence[str]) -> list[str]:
             for name in _list_files(path.resolve(), _NEVER_SHIPPED_PATTERNS)
         ]
 
-        relative_names = [path.relative_to(folder).as_posix() for path in files]
-        matches = [name for name in relative_names if not _is_never_shipped(name)]
-        if not matches:
+        if not files:
             raise CannotInstall(f"include: {pattern!r} matches no file that may be shipped; build it first")
-        names += matches
+        names += [path.relative_to(folder).as_posix() for path in files]
     return names
 
 
@@ -119,11 +122,11 @@ async def clean_copy(folder: Path, root: Path, target: Path, extra: Iterable[Pat
     work_tree = await git.work_tree_root(folder)
     if work_tree is not None and await git.unignored_files(folder):
         root = work_tree
-        names = await _repository_files(work_tree, tracked_only=True)
+        names = await _repository_files(work_tree, folder, tracked_only=True)
         await git.git(work_tree, "clone", "--quiet", "--shared", "--no-checkout", "--", ".", str(target))
         await git.git(target, "reset", "--quiet")
     else:
-        names = _list_files(root, _NEVER_SHIPPED_PATTERNS + _GENERATED_PATTERNS, required=folder)
+        names = _list_files(root, _NEVER_SHIPPED_PATTERNS + _GENERATED_PATTERNS, project=folder)
 
     for path in {*(root / name for name in names), *extra}:
         stale = path.is_relative_to(folder) and _STALE_BUILD_OUTPUT.match(path.relative_to(folder).as_posix())
@@ -142,14 +145,19 @@ def _copy_file_or_link(path: Path, root: Path, copy: Path) -> None:
         copy.symlink_to(path.resolve())
 
 
-async def _repository_files(folder: Path, *, tracked_only: bool = False) -> list[str]:
-    """The files and links of a repository, including those of its submodules."""
+async def _repository_files(folder: Path, project: Path, *, tracked_only: bool = False) -> list[str]:
+    """The files and links of a repository, including those of its submodules. Raises as `_refuse_unreadable` does."""
     names = []
     for name in await (git.tracked_files if tracked_only else git.unignored_files)(folder):
-        if (path := folder / name).is_symlink() or is_file(path):
-            names.append(name)
-        elif exists(path / ".git"):
-            names += [f"{name}/{inner_name}" for inner_name in await _repository_files(path, tracked_only=tracked_only)]
+        path = folder / name
+        try:
+            if path.is_symlink() or is_file(path):
+                names.append(name)
+            elif exists(path / ".git"):
+                inner_names = await _repository_files(path, project, tracked_only=tracked_only)
+                names += [f"{name}/{inner_name}" for inner_name in inner_names]
+        except OSError as error:
+            _refuse_unreadable(error, path, project)
     return names
 
 
@@ -157,26 +165,18 @@ def _is_never_shipped(name: str) -> bool:
     return any(fnmatch(part, pattern) for part in Path(name).parts for pattern in _NEVER_SHIPPED_PATTERNS)
 
 
-def _list_files(folder: Path, skipped: Sequence[str], required: Path | None = None) -> list[str]:
+def _list_files(folder: Path, skipped: Sequence[str], project: Path | None = None) -> list[str]:
     """The files below `folder`, except those that match `skipped`.
 
-    Raises CannotInstall if anything in `required`, or a folder above it, is unreadable. Other unreadable files and
-    folders are left out. `required` defaults to `folder`.
+    Raises as `_refuse_unreadable` does. `project` defaults to `folder`.
     """
-    required = required or folder
+    project = project or folder
 
-    def refuse_unreadable(error: OSError) -> None:
-        problem = f"cannot read {error.filename!r}: {error.strerror}"
-        if required.is_relative_to(error.filename):
-            raise CannotInstall(problem)
-        if Path(error.filename).is_relative_to(required):
-            raise CannotInstall(
-                f"{problem}. Move it out of the project. "
-                "In a git repository, it is enough to ignore it and to keep it out of --include"
-            )
+    def on_error(error: OSError) -> None:
+        _refuse_unreadable(error, Path(error.filename), project)
 
     names = []
-    for root, folders, files in os.walk(folder, onerror=refuse_unreadable):
+    for root, folders, files in os.walk(folder, onerror=on_error):
         allowed = {name for name in (*folders, *files) if not any(fnmatch(name, pattern) for pattern in skipped)}
 
         # `os.walk` enters only the folders that stay in `folders`.
@@ -187,10 +187,25 @@ def _list_files(folder: Path, skipped: Sequence[str], required: Path | None = No
                 if path.resolve().is_relative_to(folder) and is_file(path):
                     names.append(path.relative_to(folder).as_posix())
             except OSError as error:
-                refuse_unreadable(error)
+                on_error(error)
     return names
 
 
 def _is_virtual_environment(folder: Path) -> bool:
     # Unlike `is_file`, this is false in an unreadable folder. `os.walk` then tries to enter it, and reports it.
     return os.path.isfile(folder / "pyvenv.cfg")
+
+
+def _refuse_unreadable(error: OSError, path: Path, project: Path) -> None:
+    """Raises CannotInstall if `path`, which cannot be examined or listed, is in `project` or above it.
+
+    A path elsewhere in the repository or workspace is left out. It may be the data folder of a database, for example.
+    """
+    problem = f"cannot read {str(path)!r}: {error.strerror}"
+    if project.is_relative_to(path):
+        raise CannotInstall(problem)
+    if path.is_relative_to(project):
+        raise CannotInstall(
+            f"{problem}. Move it out of the project. In a git repository, it is enough to ignore it, "
+            "to untrack it with 'git rm --cached', and to keep it out of --include"
+        )

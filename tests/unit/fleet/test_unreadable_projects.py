@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from kvfleet.build.installers import CannotInstall
-from kvfleet.build.project_files import clean_copy, included_files, shipped_files
+from kvfleet.build.project_files import clean_copy, included_files, refuse_untracked_sources, shipped_files
+from tests.support.fleet.package_index import git
 from tests.support.unreadable import make_unlistable, make_unreadable
 
 
@@ -27,14 +28,15 @@ def test_release_is_not_built_without_an_unreadable_folder(tmp_path, monkeypatch
         asyncio.run(shipped_files(tmp_path))
 
 
-def test_project_or_included_folder_may_be_the_root_of_a_file_system(tmp_path, monkeypatch):
+@pytest.mark.parametrize("pattern", ["volume", "volume/*", "volume/**"])
+def test_project_or_included_folder_may_be_the_root_of_a_file_system(tmp_path, monkeypatch, pattern):
     volume = tmp_path / "volume"
     (volume / "lost+found").mkdir(parents=True)
     (volume / "main.py").touch()
     make_unreadable(volume / "lost+found", monkeypatch)
 
     assert asyncio.run(shipped_files(volume)) == ["main.py"]
-    assert included_files(tmp_path, ["volume"]) == ["volume/main.py"]
+    assert set(included_files(tmp_path, [pattern])) == {"volume/main.py"}
 
 
 @pytest.mark.parametrize("create", [Path.mkdir, Path.touch])
@@ -51,6 +53,29 @@ def test_unreadable_part_of_a_workspace_stops_only_the_build_of_its_member(tmp_p
 
     with pytest.raises(CannotInstall, match="cannot read .*pgdata"):
         asyncio.run(clean_copy(workspace / "database", workspace, tmp_path / "other-copy"))
+
+
+def test_unreadable_tracked_file_stops_only_the_project_that_has_it(tmp_path, monkeypatch):
+    repository = tmp_path / "repository"
+    for name in ("database/pgdata/.gitkeep", "app/main.py"):
+        (repository / name).parent.mkdir(parents=True)
+        (repository / name).touch()
+    git(repository, "init")
+    git(repository, "add", ".")
+    git(repository, "commit", "--message", "first")
+    make_unreadable(repository / "database/pgdata", monkeypatch)
+
+    copy = asyncio.run(clean_copy(repository / "app", repository, tmp_path / "copy"))
+    assert os.listdir(copy) == ["main.py"]
+
+    database = repository / "database"
+    for build in (
+        lambda: shipped_files(database),
+        lambda: refuse_untracked_sources(database, ()),
+        lambda: clean_copy(database, repository, tmp_path / "other-copy"),
+    ):
+        with pytest.raises(CannotInstall, match=r"cannot read .*\.gitkeep.*git rm --cached"):
+            asyncio.run(build())
 
 
 def test_unlistable_folder_above_a_member_stops_its_build(tmp_path, monkeypatch):
