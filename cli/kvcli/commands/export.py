@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     show_default=True,
     help="ndjson: one line per key; json: one list; env: NAME='VALUE', for shells.",
 )
-@click.option("--strings-only", is_flag=True, help="Leave out other types than strings, and keys that expire.")
-@click.option("--strict", is_flag=True, help="With --strings-only: fail if there are such keys.")
+@click.option("--strings-only", is_flag=True, help="Leave out other types; in format env, also keys that expire.")
+@click.option("--strict", is_flag=True, help="With --strings-only: fail at other types and keys that expire.")
 @click.option("--level", type=Choice(["one", "quorum"]), default="quorum", show_default=True, help="Consistency level.")
 @global_options
 def export(

@@ -55,12 +55,16 @@ def is_lock(key: KeyPart | KeyInfo) -> bool:
 
 
 class Exporter:
-    """One export. `strings_only` leaves out other types and keys that expire; with `strict` they are refused."""
+    """One export.
+
+    `strings_only` leaves out other types, and in format env also keys that expire. With `strict`, both are refused.
+    """
 
     def __init__(self, form: str, strip: bytes, *, strings_only: bool = False, strict: bool = False) -> None:
         self._form = form
         self._strip = strip
         self._holds_only_strings = strings_only or form == "env"
+        self._holds_deadlines = form != "env" and not (strings_only and strict)
         self._may_leave_out = strings_only and not strict
         self._encoder = RecordEncoder()
         self._started = False  # the opening bracket of a JSON list was written
@@ -122,7 +126,7 @@ class Exporter:
         elif self._holds_only_strings and part.type != "string":
             self._refuse_loss(part, f"is a {part.type}")
             self._other_types[part.type] += int(part.part == 0)  # a key counts with its first part
-        elif self._holds_only_strings and (part.ttl_ms or part.lease):
+        elif not self._holds_deadlines and (part.ttl_ms or part.lease):
             self._refuse_loss(part, "has a time to live")
             self._expiring += 1
         else:
@@ -133,7 +137,7 @@ class Exporter:
         if not self._may_leave_out:
             raise NotExported(
                 f"'{printable(part.key, 200)}' {reason}, which this format cannot hold. "
-                "To leave such keys out, use --strings-only, without --strict."
+                "To export all strings that it can hold, use --strings-only, without --strict."
             )
 
 

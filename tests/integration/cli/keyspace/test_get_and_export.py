@@ -87,13 +87,24 @@ async def test_failed_export_of_variables_prints_none(kv, store: MemoryStore) ->
     assert (out, "use --strings-only" in err) == ("", True)
 
 
-@pytest.mark.parametrize(("form", "line"), [("env", "plain=1"), ("ndjson", '{"key": "plain", "value": "1"}')])
-async def test_strings_only_leaves_out_other_types_and_keys_that_expire(kv, store: MemoryStore, form, line) -> None:
+@pytest.mark.parametrize("form", ["ndjson", "json"])
+async def test_strings_only_exports_every_string_with_its_deadline(kv, store: MemoryStore, form: str) -> None:
+    apply(store, commands.put(b"leased", b"x", None, None, 0, HOUR_MS))
+    expected = {(key, kind): value for (key, kind), value in typed_values(store).items() if kind == "string"}
+
+    _, err = await kv(f"export --strings-only --format {form} file")
+    await kv("import file --prefix copy/")
+
+    assert err == "kv: left out 1 stream, 1 list, 1 zset, 1 set and 1 hash\nkv: exported 3 keys to file\n"
+    assert typed_values(store, b"copy/") == expected
+
+
+async def test_strings_only_leaves_keys_that_expire_out_of_variables(kv, store: MemoryStore) -> None:
     apply(store, commands.put(b"leased", b"x", None, None, 0, HOUR_MS))
 
-    out, err = await kv(f"export --strings-only --format {form}")
+    out, err = await kv("export --strings-only --format env")
 
-    assert out == line + "\n"
+    assert out == "plain=1\n"
     assert "left out 1 stream, 1 list, 1 zset, 1 set and 1 hash" in err
     assert "left out 2 strings with a time to live" in err
 
