@@ -1,0 +1,44 @@
+"""The files of a git submodule are shipped and built from, like those of the repository that contains it."""
+
+from pathlib import Path
+
+import pytest
+
+from kvfleet.build.installers import CannotInstall
+from kvfleet.build.project_files import clean_copy, refuse_untracked_sources, shipped_files
+from tests.support.fleet.package_index import git, write
+
+TRACKED = ["library/module.py", "main.py"]
+
+
+@pytest.fixture
+def project(tmp_path):
+    """A repository with the submodule `library`, in which `new.py` is not tracked."""
+    folder = write(tmp_path / "project", dict.fromkeys(TRACKED, ""))
+    for repository in (folder / "library", folder):
+        git(repository, "init")
+        git(repository, "add", ".")
+        git(repository, "commit", "--message", "first")
+    return write(folder, {"library/new.py": ""})
+
+
+async def test_files_of_a_submodule_are_listed(project):
+    assert sorted(await shipped_files(project, tracked_only=True)) == TRACKED
+    assert sorted(await shipped_files(project)) == sorted([*TRACKED, "library/new.py"])
+
+
+async def test_link_to_the_project_itself_is_not_followed(project):
+    (project / "self").symlink_to(".")
+
+    assert sorted(await shipped_files(project)) == sorted([*TRACKED, "library/new.py"])
+
+
+async def test_copy_for_a_build_has_only_the_tracked_files(project, tmp_path):
+    copy = await clean_copy(project, project, tmp_path / "copy")
+
+    assert sorted(path.relative_to(copy) for path in copy.rglob("*.py")) == [*map(Path, TRACKED)]
+
+
+async def test_untracked_source_in_a_submodule_is_refused(project):
+    with pytest.raises(CannotInstall, match=r"git does not track '[^']*/library/new\.py', and every user"):
+        await refuse_untracked_sources(project, included=())
