@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from kvstore.client import LockTimeout, txn
-from kvstore.errors import Compacted
+from kvstore.errors import Compacted, KvError
 from kvstore.raft.context import RaftSettings
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
@@ -230,6 +230,36 @@ def test_node_starts_without_the_old_key_once_it_reports_that_no_file_needs_it(c
         cluster.start("n1")
         cluster.run_for(1.0)
         assert value(cluster, "n1", b"k", ONE) == b"v"
+
+
+def test_rotation_ends_without_writes_after_a_deposed_leader_has_dropped_entries():
+    silence_logs()
+    with closing(SimCluster(NODES, seed=1)) as cluster:
+        cluster.vaults |= {name: vault(1) for name in NODES}
+        cluster.start_all()
+        cluster.run_for(2.0)
+        deposed, *followers = leader_and_followers(cluster)
+        node = cluster.node(deposed)
+
+        cluster.partition([deposed], followers)
+        for number in range(10):
+            with pytest.raises(KvError):
+                write(cluster, deposed, b"%d" % number, b"lost", QUORUM, timeout_s=0.01)
+        cluster.vaults[deposed].replace(ring(2, 1))
+        node.renewal.on_key_rotated()
+        cluster.run_for(5.0)
+        longest_log = node.raft_log.last_index
+
+        cluster.network.heal_all()
+        cluster.run_for(20.0)
+        assert node.raft_log.last_index < longest_log
+        assert set(node.renewal.in_use()) == {2}
+
+        cluster.kill(deposed)
+        cluster.vaults[deposed] = vault(2)
+        cluster.start(deposed)
+        cluster.run_for(2.0)
+        assert cluster.node(deposed).machine.digest == cluster.node(followers[0]).machine.digest
 
 
 def test_mirror_reports_every_change_that_it_missed_while_its_node_was_down(monkeypatch):

@@ -211,7 +211,7 @@ def test_new_active_key_starts_a_segment_and_old_segments_need_the_old_key() -> 
     append_group(journal)
     assert [segment.key_id for segment in journal.segments] == [1, 2]
     behind = last_index_before_key(journal.segments, 2)
-    assert behind == journal.segments[-1].before_index
+    assert behind == journal.segments[-1].base_index
     with pytest.raises(WrongKey):
         open_journal(disk.after_crash(LOST), vault(2))
     assert open_journal(disk.after_crash(LOST), vault(2, 1)).entries == journal.entries

@@ -331,6 +331,33 @@ def test_compaction_respects_a_truncation_across_a_restart() -> None:
     assert journal.entries[0][1:] == (segment_start - 7, 1)
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("fate", [KEPT, LOST])
+def test_compaction_does_not_wait_for_indexes_that_a_truncation_has_removed(restarts: bool, fate) -> None:
+    disk = node_disk()
+    journal = open_journal(disk)
+    fill(journal, count=5)
+    covered = journal.last_index
+    while len(segment_files(disk)) < 4:
+        fill(journal, count=1)
+    journal.truncate(covered + 1)
+    fill(journal, count=1, term=2)
+    replacement = journal.entries[-1]
+    if restarts:
+        journal = open_journal(disk)
+
+    # Each call removes one segment, and a crash may follow any of them.
+    while len(journal.segments) > 1:
+        segments = len(journal.segments)
+        journal.compact(covered, keep_bytes=0)
+        assert len(journal.segments) == segments - 1
+        assert journal.log.first_index == covered
+
+        recovered = open_journal(disk.after_crash(fate))
+        assert recovered.log.first_index <= covered
+        assert list(recovered.log.entries_after(covered)) == [replacement]
+
+
 def test_truncation_not_yet_durable_protects_its_segments_from_compaction() -> None:
     disk = node_disk()
     journal = open_journal(disk)

@@ -30,7 +30,7 @@ async def test_rotation_reuses_a_snapshot_that_covers_the_old_key(compaction, sn
     rotation = KeyRotation(
         loop=asyncio.get_running_loop(),
         vault=Mock(active=2),
-        journal=Mock(segments=[Mock(key_id=1), Mock(key_id=2, before_index=5)]),
+        journal=Mock(segments=[Mock(key_id=1), Mock(key_id=2, base_index=5)]),
         hints=Mock(),
         snapshots=Mock(uses_active_key=True, latest=lambda: Mock(index=snapshot_index)),
         compaction=compaction,
