@@ -38,7 +38,7 @@ class SalvagedLog:
     unreadable_tail_max: float = 0
     """The highest number of unreadable entries that may follow `last`."""
     compacted_index: int = 1
-    """The index of the entry before the oldest segment."""
+    """The last index of the log that removed segments held."""
     commit_index: int = 1
     """The entries up to this index are committed."""
     term: int = 0
@@ -108,7 +108,8 @@ class _LogBuilder:
         """Make `last` the end of the log. Earlier entries that a gap may have replaced become doubtful."""
         log = self.log
         if last.index <= log.last.index and last != log.last:
-            # The log was truncated: drop what `last` replaces.
+            # The log was truncated: drop what `last` replaces. That may be below the start of the oldest segment.
+            log.compacted_index = min(log.compacted_index, last.index)
             log.entries = {
                 index: entry for index, entry in log.entries.items() if index < last.index or entry.id == last
             }

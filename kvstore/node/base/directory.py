@@ -334,7 +334,8 @@ def _load_state(directory: str, journal: Journal, snapshots: SnapshotStore, init
             info.path,
             0,
             f"the snapshot ends at index {info.index}, but the log starts only at {log_start}",
-            "Restore the newer snapshot from a backup, or replace this member by a new one.",
+            "A newer snapshot or the end of the journal was lost. "
+            "Restore it from a backup, or replace this member by a new one.",
         )
 
     _continue_log_from(journal, info)

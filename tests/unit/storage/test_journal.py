@@ -6,11 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.encryption.envelope import NO_KEYS
 from kvstore.errors import StorageFull
 from kvstore.model.membership import Configuration, Member
 from kvstore.storage.disk import OsDisk
 from kvstore.storage.entry import NOOP
 from kvstore.storage.journal import Journal, JournalFailed
+from kvstore.storage.salvage import salvage_log
 from kvstore.testing.disk import KEPT, LOST, SimDisk
 from tests.support.store.journal_model import DIRECTORY, node_disk
 
@@ -356,6 +358,7 @@ def test_compaction_does_not_wait_for_indexes_that_a_truncation_has_removed(rest
         recovered = open_journal(disk.after_crash(fate))
         assert recovered.log.first_index <= covered
         assert list(recovered.log.entries_after(covered)) == [replacement]
+        assert salvage_log(disk, DIRECTORY, NO_KEYS, must_exist=True).compacted_index == covered
 
 
 def test_truncation_not_yet_durable_protects_its_segments_from_compaction() -> None:
