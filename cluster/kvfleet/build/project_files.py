@@ -98,13 +98,15 @@ def included_files(folder: Path, patterns: Sequence[str]) -> list[str]:
             raise CannotInstall(f"include: {pattern!r}: {error}") from None
         paths = [path for path in paths if not _is_never_shipped(path.relative_to(folder).as_posix())]
 
-        files = [path for path in paths if is_file(path)]
-        files += [
-            path / name
-            for path in paths
-            if is_dir(path)
-            for name in _list_files(path.resolve(), _NEVER_SHIPPED_PATTERNS)
-        ]
+        files = []
+        for path in paths:
+            try:
+                if is_file(path):
+                    files.append(path)
+                elif is_dir(path):
+                    files += [path / name for name in _list_files(path.resolve(), _NEVER_SHIPPED_PATTERNS, folder)]
+            except OSError as error:
+                _refuse_unreadable(error, path, folder)
 
         if not files:
             raise CannotInstall(f"include: {pattern!r} matches no file that may be shipped; build it first")

@@ -39,6 +39,15 @@ def test_project_or_included_folder_may_be_the_root_of_a_file_system(tmp_path, m
     assert set(included_files(tmp_path, [pattern])) == {"volume/main.py"}
 
 
+@pytest.mark.parametrize("make", [make_unreadable, make_unlistable])
+def test_unreadable_match_of_an_include_is_refused_with_advice(tmp_path, monkeypatch, make):
+    (tmp_path / "volume/pgdata").mkdir(parents=True)
+    make(tmp_path / "volume/pgdata", monkeypatch)
+
+    with pytest.raises(CannotInstall, match="cannot read .*pgdata'.* keep it out of --include"):
+        included_files(tmp_path, ["volume/*"])
+
+
 @pytest.mark.parametrize("create", [Path.mkdir, Path.touch])
 def test_unreadable_part_of_a_workspace_stops_only_the_build_of_its_member(tmp_path, monkeypatch, create):
     workspace = tmp_path / "workspace"
