@@ -30,12 +30,12 @@ class RecordEncoder:
         self._clock_ms = clock_ms
         self._expires_at_ms: int | None = None
 
-    def line(self, part: KeyPart) -> bytes:
-        """A string without a time to live has the plain form, which every version of `kv import` reads."""
+    def line(self, part: KeyPart, *, plain: bool = False) -> bytes:
+        """A string has the plain form, with a single value and no type, if it has no time to live or if `plain`."""
         if part.part == 0:
             self._expires_at_ms = None if part.ttl_ms is None else self._clock_ms() + part.ttl_ms
-        if part.type == "string" and part.ttl_ms is None:
-            return encode_line(part.key, part.elements[0])
+        if part.type == "string" and (plain or part.ttl_ms is None):
+            return encode_line(part.key, part.elements[0], self._expires_at_ms)
 
         record = part_json(part._replace(ttl_ms=None, lease=0))
         if self._expires_at_ms is not None:
@@ -89,7 +89,7 @@ class Exporter:
 
         if self._form == "env":
             return _variable(part.key, name, part.elements[0])
-        line = self._encoder.line(part._replace(key=name))
+        line = self._encoder.line(part._replace(key=name), plain=self._holds_only_strings)
         if self._form == "json":
             line = (b",\n" if self._started else b"[\n") + line.rstrip()
             self._started = True

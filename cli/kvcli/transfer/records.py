@@ -165,12 +165,15 @@ def is_folder_entry(part: KeyPart) -> bool:
     return part.key[-1:] in (b"/", b"") and part.type == "string" and part.elements == [b""]
 
 
-def encode_line(key: bytes, value: bytes) -> bytes:
+def encode_line(key: bytes, value: bytes, expires_at_ms: int | None = None) -> bytes:
     """Encode one line. The value stays text unless that is longer than base64 (which keeps lines within the limit) or
     could be mistaken for base64.
     """
     encoded = base64.b64encode(value).decode()
-    item: dict[str, str] = {**key_json(key)}
+    item: dict[str, Any] = {**key_json(key)}
+    if expires_at_ms is not None:
+        item["expires_at_ms"] = expires_at_ms
+
     try:
         text = value.decode()
         is_short = len(json.dumps(text, ensure_ascii=False).encode()) <= max(len(encoded), _SHORT_TEXT_BYTES)

@@ -99,6 +99,13 @@ async def test_strings_only_exports_every_string_with_its_deadline(kv, store: Me
     assert typed_values(store, b"copy/") == expected
 
 
+async def test_strings_only_writes_every_value_as_text(kv) -> None:
+    plain, expiring = map(json.loads, (await kv("export --strings-only")).out.splitlines())
+
+    assert plain == {"key": "plain", "value": "1"}
+    assert expiring == {"key": "session", "expires_at_ms": expiring["expires_at_ms"], "value": "ada"}
+
+
 async def test_strings_only_leaves_keys_that_expire_out_of_variables(kv, store: MemoryStore) -> None:
     apply(store, commands.put(b"leased", b"x", None, None, 0, HOUR_MS))
 
