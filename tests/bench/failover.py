@@ -86,7 +86,7 @@ def _row(event: Event, ours: list[Cost], theirs: list[Cost]) -> list[str]:
     waits_s = [[cost.longest_wait_s for cost in costs] for costs in (ours, theirs)]
     # With their range, because a median would hide the failures of one round.
     failed = [markdown.median_and_range(cost.failures.total() for cost in costs) for costs in (ours, theirs)]
-    return [event.title, *failed, *(markdown.median(each, digits=2) for each in waits_s), markdown.ratio(*waits_s)]
+    return [event.title, *failed, *(markdown.median(each, digits=3) for each in waits_s), markdown.ratio(*waits_s)]
 
 
 def main() -> None:

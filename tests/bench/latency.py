@@ -98,7 +98,7 @@ def _rate(generator: list[str], system: System, method: str, seconds: float) -> 
 def _latency_cells(ours: list[list[float]], theirs: list[list[float]]) -> list[str]:
     """The cells of a row, from each system's latencies in each round."""
     medians = [[*map(statistics.median, rounds)] for rounds in (ours, theirs)]
-    return [*(markdown.median(each, digits=1) for each in medians), markdown.ratio(*medians)]
+    return [*(markdown.median(each, digits=2) for each in medians), markdown.ratio(*medians)]
 
 
 def _compare(systems: list[System], generator: list[str], rounds: int, seconds: float) -> list[list[str]]:

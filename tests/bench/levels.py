@@ -131,7 +131,9 @@ def main() -> None:
     parts = [
         markdown.caption(options.rounds),
         markdown.table(["one client, at the leader", "round trips", "syncs", *columns], latency_rows),
-        markdown.table(["puts/s of 64 clients", *(f"`{level}`" for level in LEVELS), "`one` / `quorum`"], rate_rows),
+        markdown.table(
+            ["puts/s of 64 clients", *(f"`{level}`" for level in LEVELS), "ratio of `one` to `quorum`"], rate_rows
+        ),
     ]
     markdown.publish("\n\n".join(parts), options.page, "levels")
 

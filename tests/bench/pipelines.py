@@ -47,18 +47,15 @@ def main() -> None:
                     cpu_us[system.name, title].append(1e6 * meter.read().servers_s / result.operations)
                     rates[system.name, title].append(result.operations / result.seconds)
 
-    header = ["", "commands/s", "CPU of all nodes, us", "times a plain SET", f"{theirs.name}: commands/s", "CPU, us"]
-    rows = [
-        [
-            f"`{title}`",
-            markdown.median(rates[ours.name, title]),
-            markdown.median(cpu_us[ours.name, title]),
-            markdown.ratio(cpu_us[ours.name, title], cpu_us[ours.name, "SET"]),
-            markdown.median(rates[theirs.name, title]),
-            markdown.median(cpu_us[theirs.name, title], digits=1),
-        ]
-        for title in COMMANDS
-    ]
+    rows = []
+    for title in COMMANDS:
+        our_us = cpu_us[ours.name, title]
+        set_us = cpu_us[ours.name, "SET"]
+        our_cells = [markdown.median(rates[ours.name, title]), markdown.median(our_us), markdown.median(set_us)]
+        their_cells = [markdown.median(rates[theirs.name, title]), markdown.median(cpu_us[theirs.name, title], 1)]
+        rows.append([f"`{title}`", *our_cells, markdown.ratio(our_us, set_us), *their_cells])
+
+    header = ["", "commands/s", "CPU of all nodes, us", "of a `SET`", "ratio", f"{theirs.name}: commands/s", "CPU, us"]
     markdown.publish(f"{markdown.caption(options.rounds)}\n\n{markdown.table(header, rows)}", options.page, "pipelines")
 
 

@@ -4,8 +4,8 @@
 
 Two clusters of three nodes are loaded in turn. One has TLS on every port, including those between members, and
 requires a token. wrk sends HTTP requests to the leader; this process sends Redis pipelines to all nodes. Measuring
-starts when all connections are open, so handshakes appear only in the row "new connections". The table has ratios;
-the rates and the CPU time of all nodes per operation go to standard error.
+starts when all connections are open, so handshakes appear only in the row "new connections". The table has the rates;
+the CPU time of all nodes per operation goes to standard error.
 """
 
 import argparse
@@ -125,7 +125,8 @@ def _enable_auth(cluster: Cluster) -> str:
 
 
 def _row(title: str, plain: list[Sample], secured: list[Sample]) -> list[str]:
-    return [title, markdown.ratio((each.rate for each in secured), (each.rate for each in plain))]
+    rates = [[sample.rate for sample in samples] for samples in (secured, plain)]
+    return [title, *map(markdown.median, rates), markdown.ratio(*rates)]
 
 
 def main() -> None:
@@ -153,7 +154,7 @@ def main() -> None:
                     figures = f"{sample.rate:.0f}/s, {sample.cpu_us:.0f} us"
                     print(f"round {number + 1}, {title}, {'TLS' if tls else 'plain'}: {figures}", file=sys.stderr)
 
-    header = ["", f"rate with {'TLS' if options.no_token else 'TLS and token'}, to plain"]
+    header = ["per second", "with TLS" if options.no_token else "with TLS and token", "plain", "ratio"]
     table = markdown.table(header, [_row(title, samples[title, False], samples[title, True]) for title in LOADS])
     markdown.publish(f"{markdown.caption(options.rounds)}\n\n{table}", options.page, "tls")
 

@@ -38,12 +38,18 @@ def _significant(value: float, digits: int) -> str:
 
 
 def ratio(numerators: Iterable[float], denominators: Iterable[float], significant_digits: int = 2) -> str:
-    """Formats the median and range of the per-round ratios.
+    """Formats the quotient of the two medians, and the range of the rounds' own quotients: `2.0 (1.7 to 2.5)`.
 
-    Dividing within a round cancels out changes in the machine's speed.
+    A table shows both medians too, so that a reader can check the quotient.
     """
-    ratios = [above / below for above, below in zip(numerators, denominators, strict=True)]
-    low, middle, high = (_significant(pick(ratios), significant_digits) for pick in (min, statistics.median, max))
+    above = list(numerators)
+    below = list(denominators)
+    of_medians = statistics.median(above) / statistics.median(below)
+    of_rounds = [ours / theirs for ours, theirs in zip(above, below, strict=True)]
+
+    low, middle, high = (
+        _significant(each, significant_digits) for each in (min(of_rounds), of_medians, max(of_rounds))
+    )
     return low if low == high else f"{middle} ({low} to {high})"
 
 
