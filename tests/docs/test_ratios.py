@@ -48,8 +48,12 @@ def is_quotient(ratio: str, numerator: str, denominator: str) -> bool:
 
 
 def is_within_its_range(ratio: str) -> bool:
-    middle, low, high = FIGURE.fullmatch(ratio).groups()
-    return low is None or Interval.of(low) <= Interval.of(middle) <= Interval.of(high)
+    numbers = FIGURE.fullmatch(ratio).groups()
+    if None in numbers:
+        return True
+
+    middle, lowest, highest = map(Interval.of, numbers)
+    return lowest.low < middle.high and middle.low < highest.high
 
 
 def wrong_ratio_columns(text: str) -> list[str]:
@@ -79,6 +83,7 @@ def test_every_ratio_is_the_quotient_of_its_figures() -> None:
         (["10,458", "5,223", "2.0 (1.7 to 2.5)"], False),
         (["10,458", "5,223", "2.5 (1.7 to 2.5)"], True),
         (["10,458", "5,223", "2.0 (2.2 to 2.5)"], True),
+        (["10.9", "11.0", "0.99 (0.97 to 1.0)"], False),
         (["0.5", "1.1", "0.48"], False),
         (["0.50", "1.10", "0.48"], True),
         (["", "", "0.48"], True),
