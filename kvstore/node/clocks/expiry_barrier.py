@@ -41,8 +41,6 @@ _RECENT_DOWNTIME_MS_MAX: Final = 10_000
 _ALARM_AFTER_S: Final = 1.0
 # The leader notes the time at this interval, and so sees a stall.
 _TICK_S: Final = 0.1
-# Keys that are overdue by more than this are a backlog. Less is the time that their deletion takes to commit.
-_EXPIRY_LAG_MS_MAX: Final = 500
 
 
 class _DisksFull(Exception):
@@ -143,8 +141,9 @@ class ExpiryBarrier:
         long_ago_ms = now_ms - limits.OUTAGE_MS_MIN
 
         # An idle leader appends no entries either. But it still sends its clock, and leaves no key overdue.
-        has_old_log = self._clock.last_logged_ms < long_ago_ms
-        if has_old_log and min(self._clock.last_received_ms, deadlines.find_earliest()) < long_ago_ms:
+        received_ms = self._clock.last_received_ms
+        was_idle = long_ago_ms <= received_ms <= deadlines.find_earliest() + limits.EXPIRY_PROPOSED_WITHIN_MS
+        if self._clock.last_logged_ms < long_ago_ms and not was_idle:
             return now_ms
 
         # An earlier leader may have been replaced before it had deleted the keys from its outage.
@@ -166,7 +165,7 @@ class ExpiryBarrier:
         """Close the barrier if the process has stalled, and the first of the due keys came due meanwhile."""
         if self._monotonic() >= self._stalled_at_s and self.closed is None:
             now_ms = self._clock.now_ms()
-            if self._last_tick_ms - _EXPIRY_LAG_MS_MAX <= self._state.machine.deadlines.find_earliest() < now_ms:
+            if self._clock.has_backlog_from(self._last_tick_ms, now_ms):
                 self._report_keys_left(now_ms)
                 self.closed = self._tasks.start(self._open_after_expiry(now_ms))
         self._schedule_tick()

@@ -49,8 +49,8 @@ class LeaseTimers:
         self._expires_at: dict[int, float] = {}
         self._heap: list[tuple[float, int]] = []  # (time of the next check, lease)
         self._next_id = state.machine.leases.next_id  # as of the last `on_granted`
-        # It changes when a downtime is subtracted from the checkpoints. None: the checkpoints must be read again.
-        self._credits: int | None = state.machine.deadlines.credits
+        self._credits = state.machine.deadlines.credits  # changes when a downtime is subtracted from the checkpoints
+        self._was_held = False  # since the checkpoints were last read
 
         # The long turns of followers: when the earliest began, and when one was last seen.
         self._unread_since = -math.inf
@@ -110,7 +110,7 @@ class LeaseTimers:
         self._held_at = None
         held_s = self._now() - held_at
         self._stalled_s += held_s
-        self._credits = None  # the checkpoints of long leases have run on
+        self._was_held = True
         self._schedule_timer()
 
     def advance(self, seconds: float) -> None:
@@ -207,9 +207,11 @@ class LeaseTimers:
         now = self._now()
         self._timer = None
 
-        if self._credits != self._state.machine.deadlines.credits and self._loading.done():
-            # By their checkpoints, long leases may now be due earlier.
-            self._credits = self._state.machine.deadlines.credits
+        credits = self._state.machine.deadlines.credits
+        if (self._was_held or self._credits != credits) and self._loading.done():
+            # By their checkpoints, which run on during a hold, long leases may now be due earlier.
+            self._credits = credits
+            self._was_held = False
             self._rebuild_heap()
 
         if not self._paused and (due := self._pop_expired_leases(now)):

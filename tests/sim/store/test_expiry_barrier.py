@@ -273,6 +273,44 @@ def test_other_stalls_do_not_wait_for_a_backlog(new_cluster, lag_s, stall_s):
     assert keys_left(cluster) > 200
 
 
+def replace_leader(cluster, how):
+    """Kill the leader, or let it hand over its role. Returns the names of the nodes that run afterwards."""
+    leader, follower, _ = leader_and_followers(cluster)
+    if how == "killed":
+        cluster.kill(leader)
+    else:
+        call(cluster, lambda node: node.transfer_leader(follower, timeout_s=2.0))
+    return list(cluster.processes)
+
+
+@pytest.mark.parametrize("how", ["killed", "handed over"])
+@pytest.mark.parametrize("waited_s", [0.005, 0.03, 0.5], ids=["before its first entry", "at its first entry", "later"])
+def test_next_leader_continues_the_wait_after_a_stall(new_cluster, waited_s, how):
+    cluster = new_cluster()
+    set_backlog(cluster, 2_500, count=300)
+    set_keys(cluster, 2_600, b"code")
+    stalled = cluster.leader()
+    freeze(cluster, 3.0, lambda node: asyncio.sleep(waited_s))
+    assert cluster.leader() == stalled
+
+    survivors = replace_leader(cluster, how)
+
+    assert not is_seen(cluster, b"code", survivors)
+
+
+@pytest.mark.parametrize("how", ["killed", "handed over"])
+def test_next_leader_does_not_wait_for_a_backlog_from_before_a_stall(new_cluster, how):
+    cluster = new_cluster()
+    due_s = set_backlog(cluster, 1_000)
+    cluster.run_for(due_s + 1.0 - cluster.time.now)
+    freeze(cluster, 3.0, lambda node: asyncio.sleep(0.5))
+
+    survivors = replace_leader(cluster, how)
+
+    put(cluster, survivors[0], timeout_s=1.5)
+    assert keys_left(cluster) > 200
+
+
 def test_lease_gains_only_the_length_of_a_stall_that_closes_the_barrier(new_cluster):
     cluster = new_cluster(ALONE)
     lease = grant(cluster, 5_000)
