@@ -527,7 +527,9 @@ def documented(table: Table, manual: str) -> Table:
 
 def manual() -> str:
     """What users read: the README, the pages in `docs/`, and the example programs as code blocks."""
-    texts = [pages.read(name) for name in pages.names() if name == "README.md" or name.startswith("docs/")]
+    names = [name for name in pages.names() if name == "README.md" or name.startswith("docs/")]
+    names.remove("docs/operations/full-stop.md")  # like the changelog, it names what old releases had
+    texts = [pages.read(name) for name in names]
     examples = [path.read_text(encoding="utf-8") for path in sorted((ROOT / "docs/examples").rglob("*.py"))]
     return "\n".join([*texts, *(f"```\n{example}```" for example in examples)])
 

@@ -159,7 +159,7 @@ def test_upgraded_agent_keeps_its_state_and_its_services_cannot_read_the_nodes_f
 
     wait_for(lambda: machine.run("cat /tmp/job", code=None) == "running")
     if follows_changelog:
-        changelog = (Path(__file__).parents[3] / "CHANGELOG.md").read_text()
+        changelog = (Path(__file__).parents[3] / "docs/operations/full-stop.md").read_text()
         machine.run(re.search(r"Run `(systemctl kill .*?)`", changelog)[1])
         wait_for(lambda: agent_state(machine)[0] == "inactive")
     else:
