@@ -168,7 +168,7 @@ def publish_node(metrics: Metrics, node: Node, transport: PeerTransport, cluster
         ("kv_intents_pending", lambda: node.hints_pending),
         ("kv_intents_oldest_seconds", lambda: node.oldest_hint_age_s),
         ("kv_intents_superseded_total", lambda: node.hints_superseded_total),
-        ("kv_intent_batches_total", lambda: node.forwarder.batches_total),
+        ("kv_intent_batches_total", lambda: node.handoff.batches_total),
         ("kv_writes_pending", lambda: node.writes_pending[0]),
         ("kv_writes_pending_bytes", lambda: node.writes_pending[1]),
         ("kv_proposals_waiting", lambda: node.proposals_waiting),

@@ -12,7 +12,7 @@ import redis
 from kvstore.client import Client, DeadlineExceeded, Get, LockTimeout, Put, txn
 from kvstore.client._http.pool import HttpTransport
 from kvstore.errors import NoQuorum
-from kvstore.node.hinted.handoff import Forwarder
+from kvstore.node.hinted.handoff import Handoff
 from kvstore.testing import InProcessStore
 from tests.support.fakes.scripted_transport import problem
 from tests.support.steady import PATIENCE_S, wait_for
@@ -38,13 +38,13 @@ def test_advancing_the_clock_expires_http_and_redis_keys_in_order(kv_store: InPr
 
 
 def test_advancing_the_clock_expires_a_key_whose_write_is_still_pending(kv_store, client, monkeypatch) -> None:
-    send = Forwarder._send
+    send = Handoff._send
 
     async def send_late(*arguments):
         await asyncio.sleep(0.2)
         return await send(*arguments)
 
-    monkeypatch.setattr(Forwarder, "_send", send_late)
+    monkeypatch.setattr(Handoff, "_send", send_late)
     client.put("alive", "", level="one", ttl=300)
     kv_store.advance(200)
     assert client.get("alive") is not None

@@ -15,7 +15,7 @@ from kvstore.client import batches, txn
 from kvstore.errors import DeadlineExceeded, NoQuorum, NotFound, Overloaded, PreconditionFailed, StorageFull
 from kvstore.node import peer_api
 from kvstore.node.hinted.barrier import UNCONFIRMED_S_MAX
-from kvstore.node.hinted.handoff import Forwarder
+from kvstore.node.hinted.handoff import Handoff
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.workers import SimClusterWithWorkers
@@ -34,13 +34,13 @@ AT_ONCE_S = 0.15
 )
 def site(request, monkeypatch):
     """Three nodes that delay each batch of their hinted handoff by `site.delay_s`."""
-    send = Forwarder._send
+    send = Handoff._send
 
     async def send_late(*arguments):
         await asyncio.sleep(started.delay_s)
         return await send(*arguments)
 
-    monkeypatch.setattr(Forwarder, "_send", send_late)
+    monkeypatch.setattr(Handoff, "_send", send_late)
     silence_logs()
     cluster = request.param(NODES, seed=1, segment_bytes=1 << 20)
     with deterministic(cluster):
@@ -427,7 +427,7 @@ def test_holder_that_cannot_apply_the_log_keeps_handing_off(site):
         site.put_at_one(key)
         assert site.seconds(site.client.at(site.leader).delete(key)) < AT_ONCE_S
 
-    assert (holder.hints_pending, holder.forwarder.batches_total) == (3, 3)
+    assert (holder.hints_pending, holder.handoff.batches_total) == (3, 3)
 
 
 def restart_without_commits(site):
@@ -450,7 +450,7 @@ def test_holder_that_restarts_while_it_lags_keeps_handing_off(site):
 
 def test_restarted_holder_keeps_handing_off_although_responses_are_late(site):
     async def respond_late(peer, request):
-        response = await leader.forwarder._serve_handoff_call(peer, request)
+        response = await leader.handoff._serve_handoff_call(peer, request)
         await asyncio.sleep(60)
         return response
 
@@ -564,7 +564,7 @@ def test_full_disks_do_not_block_the_delete_that_frees_room(site, monkeypatch):
     async def refuse(*_):
         raise StorageFull("no room")
 
-    monkeypatch.setattr(Forwarder, "_propose", refuse)
+    monkeypatch.setattr(Handoff, "_propose", refuse)
     site.delay_s = 0
     site.put_at_one()
 

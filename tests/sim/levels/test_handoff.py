@@ -14,7 +14,7 @@ from kvstore.errors import DeadlineExceeded, KvError, MembershipRefused, NoLeade
 from kvstore.model import commands, settings
 from kvstore.node import peer_api
 from kvstore.node.hinted import handoff
-from kvstore.node.hinted.handoff import Forwarder
+from kvstore.node.hinted.handoff import Handoff
 from kvstore.node.hinted.retirement import RETIREMENT_TIMEOUT_S
 from kvstore.node.store import Pending
 from kvstore.raft import membership
@@ -71,11 +71,11 @@ def write_sixty_hints(cluster: SimCluster, monkeypatch) -> tuple[str, list[str]]
 def test_batches_with_lost_responses_apply_once_in_order(cluster, monkeypatch) -> None:
     """The connections are reset each time the leader has applied a batch, so every response is lost."""
     leader = cluster.leader()
-    forwarder = running(cluster, leader).forwarder
+    service = running(cluster, leader).handoff
     lost_responses = []
 
     async def serve_and_reset(peer: str, body):
-        answer = await forwarder._serve_handoff_call(peer, body)
+        answer = await service._serve_handoff_call(peer, body)
         lost_responses.append(answer)
         cluster.network.reset(leader, peer)
         cluster.network.reset(peer, leader)
@@ -103,7 +103,7 @@ def delay_responses(cluster: SimCluster, monkeypatch) -> tuple[str, list[str]]:
 def test_resent_batches_apply_once_in_order(cluster, monkeypatch) -> None:
     away, receipts = delay_responses(cluster, monkeypatch)
 
-    assert running(cluster, away).forwarder.batches_total > 30
+    assert running(cluster, away).handoff.batches_total > 30
     for name in NODES:
         assert_committed_in_order(cluster, away, receipts, queried_node=name)
 
@@ -272,7 +272,7 @@ def refuse_handoff(monkeypatch) -> None:
     async def refuse(self, *_arguments):
         raise NoLeader("there is no leader")
 
-    monkeypatch.setattr(Forwarder, "_send", refuse)
+    monkeypatch.setattr(Handoff, "_send", refuse)
 
 
 def remove(cluster: SimCluster, name: str, *, force: bool = False):
@@ -424,9 +424,9 @@ def test_write_that_is_synced_after_its_deadline_is_answered_once_and_takes_effe
 
 
 def test_handoff_is_retried_after_a_pause_if_it_fails_unexpectedly(cluster, monkeypatch):
-    forwarder = running(cluster, "n1").forwarder
+    service = running(cluster, "n1").handoff
     attempted_at = []
-    send = forwarder._send
+    send = service._send
 
     async def fail_once(*arguments):
         attempted_at.append(cluster.time.now)
@@ -434,7 +434,7 @@ def test_handoff_is_retried_after_a_pause_if_it_fails_unexpectedly(cluster, monk
             raise KeyError("a bug")
         return await send(*arguments)
 
-    monkeypatch.setattr(forwarder, "_send", fail_once)
+    monkeypatch.setattr(service, "_send", fail_once)
     write_one(cluster, "n1", b"k", b"v")
     cluster.run_for(1.0)
 

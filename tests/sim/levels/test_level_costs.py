@@ -92,10 +92,10 @@ def sleep(seconds):
 
 def test_handoffs_gather_while_writes_keep_arriving(slow_network):
     node = slow_network.node(slow_network.leader())
-    batches_before = node.forwarder.batches_total
+    batches_before = node.handoff.batches_total
 
     elapsed_units = cost(slow_network, node.name, [put(ONE), sleep(UNIT_S / 2)] * 100)
-    assert node.forwarder.batches_total - batches_before == pytest.approx(elapsed_units * UNIT_S / GATHER_S, abs=1)
+    assert node.handoff.batches_total - batches_before == pytest.approx(elapsed_units * UNIT_S / GATHER_S, abs=1)
 
     slow_network.run_for(GATHER_S + 2 * UNIT_S)
     assert node.hints_pending == 0

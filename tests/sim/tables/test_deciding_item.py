@@ -26,7 +26,7 @@ from kvstore.model.results import APPLIED, EXPIRED, TOO_LARGE
 from kvstore.model.transactions import transaction
 from kvstore.model.txn_steps import Get
 from kvstore.node.clocks.expiry_clock import ExpiryClock
-from kvstore.node.hinted.handoff import Forwarder
+from kvstore.node.hinted.handoff import Handoff
 from kvstore.node.hinted.receipts import acknowledgement_stamp
 from kvstore.node.snapshots.record_check import verify_records
 from kvstore.raft.staleness import StalenessTracker
@@ -113,7 +113,7 @@ def redis(site, *lines):
 
 
 def test_request_for_a_range_waits_for_the_newest_pending_write(site, key, others, monkeypatch):
-    send = Forwarder._send
+    send = Handoff._send
 
     async def delayed(*arguments):
         await asyncio.sleep(0.05)
@@ -130,7 +130,7 @@ def test_request_for_a_range_waits_for_the_newest_pending_write(site, key, other
         site.cluster.run_for(0.3)
         return len(KEYS) - redis(site, "DBSIZE")
 
-    monkeypatch.setattr(Forwarder, "_send", delayed)
+    monkeypatch.setattr(Handoff, "_send", delayed)
     for count_keys in (lambda: site.run(site.cluster.call("n1", read)), delete, flush, lambda: redis(site, "DBSIZE")):
         for each in (*others, key):
             write_one(site.cluster, "n1", each.encode(), b"v")

@@ -12,7 +12,7 @@ from kvjepsen.simulator.redis.environment import deterministic
 from kvstore.client import Delete, Get, KeyPart, txn
 from kvstore.errors import BadRequest
 from kvstore.http.routes import ROUTES
-from kvstore.node.hinted.handoff import Forwarder
+from kvstore.node.hinted.handoff import Handoff
 from kvstore.testing import SimCluster
 from tests.support.servers.simulated_site import REDIS_REQUESTS, Site
 from tests.support.store.sim_levels import NODES, write_one
@@ -52,13 +52,13 @@ ONLY_STREAMS = {"DELETE /v1/streams/{stream}": [call.delete_stream("k", **ALL)]}
 
 @pytest.fixture(autouse=True)
 def slow_handoff(monkeypatch):
-    send = Forwarder._send
+    send = Handoff._send
 
     async def delayed(*arguments):
         await asyncio.sleep(HANDOFF_S)
         return await send(*arguments)
 
-    monkeypatch.setattr(Forwarder, "_send", delayed)
+    monkeypatch.setattr(Handoff, "_send", delayed)
 
 
 @pytest.fixture(scope="module")
