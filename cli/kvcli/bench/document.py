@@ -1,4 +1,4 @@
-"""The result of a benchmark: the JSON document (docs/reference/benchmarks.md) and its table."""
+"""The result of a benchmark: the JSON document (docs/reference/reports.md) and its table."""
 
 import math
 from typing import Any, Final

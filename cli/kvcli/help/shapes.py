@@ -212,7 +212,7 @@ ELSEWHERE: Final[dict[str, str]] = {
         "faults, crashes, delivered, lost, cut_short, redis_replies, excuses: {}, wall_seconds}"
     ),
     "chaos check": "{verdict, model, keys, ops, witness: {key, ops: []}, keys_left_out}",
-    "chaos odds": "the contents of odds.json (docs/concepts/odds-check.md)",
+    "chaos odds": "the contents of odds.json (docs/reference/reports.md)",
 }
 
 # Commands without JSON output, and the reason.

@@ -140,7 +140,7 @@ class TestOutput:
         check_golden("bench_json", json.dumps(document.document(sample_run()), indent=1) + "\n")
 
     def test_manual_names_every_field_of_the_json_report(self) -> None:
-        page = (ROOT / "docs/reference/benchmarks.md").read_text(encoding="utf-8")
+        page = (ROOT / "docs/reference/reports.md").read_text(encoding="utf-8")
         assert [name for name in document.document(sample_run()) if f"`{name}`" not in page] == []
 
     def test_text_report_matches_the_golden_file(self, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
