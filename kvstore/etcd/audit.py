@@ -1,4 +1,8 @@
-"""What the audit entry of an etcd call says: its kind and its keys. Never a value or a secret."""
+"""What the audit entry of an etcd call says: its kind and its keys. Never a value or a secret.
+
+A new method that changes anything needs its kind here. Every new method also needs a row in
+tests/support/security/permission_table.py.
+"""
 
 from typing import Any, Final
 

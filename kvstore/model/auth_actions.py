@@ -2,6 +2,9 @@
 
 No action holds a password: a password record holds a salt and a hash (`kvstore.auth.passwords`). It is a secret
 nevertheless, and so is a signing key: neither may appear in a log or a message (`kvstore.model.commands.redact_op`).
+
+To add an action, define a struct with a new tag here, and add it to `Action`. Give it a new level in
+`operations.required_level`, and a case in `kvstore.state.auth`.
 """
 
 from typing import Annotated, Final, final, get_args

@@ -1,4 +1,9 @@
-"""Results of operations and queries."""
+"""Results of operations and queries.
+
+To add a field to a response, put it into its result, here or in `records`, with a default until the previous release
+sends it too. Name it in cli/kvcli/help/shapes.py. Then run `make generate`, and the tests that show the field with
+`KV_GOLDEN=write`.
+"""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -11,6 +11,9 @@ What arrives is hostile until proved otherwise. A length is checked before anyth
 size before anything is allocated for it. The decoder of msgspec is used, which builds the declared types straight
 from the bytes: it allocates no array for the length that a header merely claims, and is an order of magnitude faster
 than unpacking first and checking afterwards. Everything that is wrong with received bytes is a BadMessage.
+
+To add a field to the handshake, append it to `Hello` with a default. Add it to `interfaces.Peer` too, and pass it on in
+`connection` and `peers`.
 """
 
 import struct

@@ -14,6 +14,8 @@ SL5. A read whose client has gone stops when it leaves the queue (`stop_when`). 
      all its time on requests that have timed out.
 
 A piece of work is never interrupted: the last piece of a turn can overdraw the budget.
+
+Any new work whose size a client controls must run in slices, and needs a row in jepsen-like/kvjepsen/overload/.
 """
 
 import asyncio

@@ -1,6 +1,8 @@
 """Takes the manual's pictures of the web page: `python -m tests.tools.screenshots [DIRECTORY]`. It needs Chromium.
 
 They show a real cluster of three nodes, the overview with one killed. Its keys and services are sample data.
+
+To add a picture, give it a row here, and run the command again.
 """
 
 import io
