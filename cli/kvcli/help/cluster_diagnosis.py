@@ -67,6 +67,7 @@ async def diagnose(
     import asyncio
 
     from kvcli.help.connection_help import local_remedies
+    from kvstore.model.member_health import AWAITS_EXPIRY
 
     responses = await cluster_views(settings, credentials, limits.SITUATION_ASK_S_MAX)
     answered = [view for view in responses.values() if not isinstance(view, Exception)]
@@ -76,8 +77,12 @@ async def diagnose(
         level = error.level
 
     diagnosis = describe(views, level, needs_all=isinstance(error, MembersUnreachable)) if views else None
-    if diagnosis is not None and not diagnosis.faults and not isinstance(error, _VAGUE):
-        return
+    if diagnosis is not None and not diagnosis.faults:
+        if AWAITS_EXPIRY in str(error) or not isinstance(error, _VAGUE):
+            return
+        if wait := next((alarm["detail"] for alarm in best(views).alarms if AWAITS_EXPIRY in alarm["detail"]), None):
+            advise(error, wait)
+            return
 
     remedies = []
     if diagnosis is None or diagnosis.faults:

@@ -27,6 +27,9 @@ _FOREIGN: Final = (InternalError,)
 """The failures of an endpoint that is not a working node, such as a proxy."""
 _ONLY_ENDPOINT_TRIES: Final = 3
 
+NO_SESSION: Final = "no session could be opened"
+"""The beginning of the client's own error for an opening that has timed out or lost its connection."""
+
 
 class History:
     """The failed attempts of one operation, and the error that describes them best.
@@ -70,7 +73,8 @@ class History:
 
     def _record_error(self, failure: KvError) -> None:
         """Record an error response. Returns if another attempt is allowed, and raises the final error otherwise."""
-        self._problem = failure
+        if self._problem is None or not failure.detail.startswith(NO_SESSION):  # a node's refusal says more
+            self._problem = failure
         if isinstance(failure, IdempotencyExpired):
             if not self.outcome_unknown:
                 failure.outcome = "not_applied"

@@ -19,6 +19,7 @@ from typing import Final
 
 from kvstore import limits
 from kvstore.client._retry.attempt import SESSIONS_PATH, Attempt
+from kvstore.client._retry.history import NO_SESSION
 from kvstore.client._retry.single_flight import SingleFlight, Unsendable
 from kvstore.client.results import parse_session
 from kvstore.client.transport import Broken, QueueTimedOut, RepeatableRequest, Request, TimedOut
@@ -147,9 +148,7 @@ class Sessions:
         try:
             await self._openings.join(attempt.endpoint, attempt, self._open).wait(attempt)
         except (Broken, TimedOut, QueueTimedOut, DeadlineExceeded) as error:
-            raise Unavailable(
-                f"no session could be opened ({attempt.endpoint}: {error}); the write was not sent"
-            ) from None
+            raise Unavailable(f"{NO_SESSION} ({attempt.endpoint}: {error}); the write was not sent") from None
         except KvError as error:
             error.outcome = "not_applied"  # that of the write, whatever has become of the opening
             raise

@@ -13,6 +13,7 @@ from kvcli.help.cluster_diagnosis import NO_MEMBER, UNEXPLAINED, diagnose
 from kvcluster.advice import Advice, advice_of
 from kvstore import errors
 from kvstore.http.answer import cluster_body
+from kvstore.model.member_health import AWAITS_EXPIRY
 from kvstore.model.results import ClusterView, MemberView
 
 
@@ -175,6 +176,15 @@ async def test_views_that_show_no_cause_lead_to_no_guess(lines, level, shown, ex
 
     assert await lines(error, shown) == [*expected, UNEXPLAINED]
     assert "Try again" in explain(error)
+
+
+@pytest.mark.parametrize("is_named", [False, True], ids=["a timeout", "an error that names it"])
+async def test_wait_for_expired_keys_is_named_once(lines, is_named) -> None:
+    wait = f"{AWAITS_EXPIRY}: 9 left"
+    shown = view("n1", "n1", "n1 n2")._replace(alarms=[{"code": "expiry_backlog", "node": "n1", "detail": wait}])
+    error = errors.DeadlineExceeded(wait if is_named else "no response")
+
+    assert await lines(error, shown) == ([] if is_named else [wait])
 
 
 async def test_without_views_the_cause_is_unknown(lines) -> None:

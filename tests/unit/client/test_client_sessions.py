@@ -318,6 +318,19 @@ class TestSessions:
 
         assert isinstance(error, Overloaded)
 
+    @pytest.mark.parametrize("batch", [False, True], ids=["puts", "batch"])
+    async def test_silence_of_a_later_opening_does_not_hide_why_a_node_refused(self, batch: bool) -> None:
+        net = ScriptedTransport(in_order(WRITTEN), in_order(problem(Overloaded("keys are deleted")), TimedOut("late")))
+        kv = client(net)
+
+        if batch:
+            errors = await kv.batch([Put(b"a", b"v"), Put(b"b", b"v")])
+        else:
+            errors = await asyncio.gather(kv.put(b"a", b"v"), kv.put(b"b", b"v"), return_exceptions=True)
+
+        assert net.openings > 1
+        assert [(error.detail, error.outcome) for error in errors] == [("keys are deleted", "not_applied")] * 2
+
     async def test_after_a_failed_opening_the_next_write_tries_again(self) -> None:
         session = Reply(201, {"Content-Type": "application/json"}, b'{"session":5}')
         net = ScriptedTransport(in_order(WRITTEN), in_order(*[problem(NoQuorum("lost"))] * 12, session))
