@@ -1,7 +1,7 @@
 """When followers learn of a commit: with the next entries, after a delay, or at once."""
 
+from kvstore.raft.commit_notices import COMMIT_DELAY_S_MAX
 from kvstore.raft.context import RaftSettings
-from kvstore.raft.leader import COMMIT_DELAY_S_MAX
 from kvstore.raft.thrifty import THRIFTY_ENTRY_BYTES_MAX
 from kvstore.transport.messages import NO_MESSAGE, Append
 from tests.support.store.lab import Lab, LabNode
