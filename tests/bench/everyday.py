@@ -1,9 +1,8 @@
 """Times a put, a get, a delete, a list and an import through three clients, beside etcd and another release.
 
-    python -m tests.bench.everyday [--other OTHER/.venv/bin/kv] [--rounds 3] [--data-sets 1000x100,100000x100]
+    python -m tests.bench.everyday [--other OTHER/.venv/bin/kv] [--secured] [--rounds 3] [--data-sets 1000x100,...]
 
-A data set is KEYS x BYTES. Large values come with 1,000 keys only: 100,000 of them would be 10 GB on each node, which
-is beyond the default limits of both systems. Keys and values are random text, and differ in each run without --seed.
+A data set is KEYS x BYTES. Keys and values are random text, and differ in each run without --seed.
 
 Each system has three nodes with default settings, and one client at its leader:
 
@@ -12,8 +11,8 @@ Each system has three nodes with default settings, and one client at its leader:
     HTTP      http.client, with the HTTP API and with etcd's JSON gateway
 
 An import fills the empty store; from Python and over HTTP, in batches of 128 keys or 1 MiB. A list reads all keys and
-values. Times are per call; the servers' CPU time includes what they would have used idling. Ratios are this release's
-time divided by the other's, so less is better.
+values. Times are per call. CPU time is that of the client and all nodes, and includes what they would have used idling.
+Ratios are this release's time divided by the other's, so less is better.
 """
 
 import argparse
@@ -27,18 +26,21 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from itertools import product
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvcluster.supervisor import PROGRAM
 from tests.bench.clusters.etcd import EtcdCluster
+from tests.bench.clusters.kv import KvCluster
+from tests.bench.clusters.secured import USER, SecuredEtcd, SecuredKv
 from tests.bench.generators import one_client
-from tests.bench.support import markdown, nodes
+from tests.bench.generators.one_client import Server
+from tests.bench.support import markdown
 from tests.bench.support.processes import Meter, NotAvailable, wait_for
 
-DATA_SETS: Final = "1000x100,100000x100,1000x100000"
+DATA_SETS: Final = "50000x100,300x60000"
 OPERATIONS: Final = ("import", "list", "put", "get", "delete")
 """In the order in which they run: each needs the keys of an earlier one."""
 
@@ -74,14 +76,19 @@ class Sample(NamedTuple):
     client_ms: float
     servers_ms: float
 
+    @property
+    def cpu_ms(self) -> float:
+        return self.client_ms + self.servers_ms
+
 
 class Target:
     """A running cluster, and the process of its clients."""
 
-    def __init__(self, version: str, pids: list[int], clients: subprocess.Popen[str]) -> None:
+    def __init__(self, version: str, pids: list[int], clients: subprocess.Popen[str], server: Server) -> None:
         self.version = version
         self._pids = pids
         self._clients = clients
+        print(json.dumps(server), file=clients.stdin, flush=True)
         self._read_line()
 
     def measure(self, client: str, operation: str) -> Sample:
@@ -105,29 +112,33 @@ class Target:
         return line
 
 
-def _clients(python: Path, system: str, address: str, data: Path) -> subprocess.Popen[str]:
-    command = [python, one_client.__file__, system, address, data]
-    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-
-
 @contextmanager
-def _kvstore(directory: Path, data: Path, kv: Path, program: str) -> Iterator[Target]:
-    version = subprocess.check_output([kv, "--version"], text=True).split()[1]
-    with (
-        nodes.running_cluster(directory, size=3, program=program) as cluster,
-        _clients(kv.with_name("python"), "kvstore", nodes.http_address(nodes.leader(cluster)), data) as clients,
-    ):
-        yield Target(version, nodes.pids(cluster), clients)
-
-
-@contextmanager
-def _etcd(directory: Path, data: Path) -> Iterator[Target]:
-    cluster = EtcdCluster(directory)
+def _target(cluster: KvCluster | EtcdCluster, version: str, python: Path, data: Path) -> Iterator[Target]:
+    """Starts the clients of `cluster` with `python`. On exit it stops both."""
     try:
-        with _clients(Path(sys.executable), "etcd", cluster.leader().address, data) as clients:
-            yield Target(cluster.version, cluster.pids, clients)
+        if isinstance(cluster, SecuredKv | SecuredEtcd):
+            token = cluster.add_user(one_client.PREFIX.encode())
+            server = Server(cluster.leader().address, cluster.ca, USER, cluster.password, token)
+        else:
+            server = Server(cluster.leader().address)
+
+        command = [python, one_client.__file__, version.split()[0], data]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as clients:
+            yield Target(version, cluster.pids, clients, server)
     finally:
         cluster.stop()
+
+
+def _kvstore(directory: Path, data: Path, kv: Path, program: str, *, secured: bool) -> AbstractContextManager[Target]:
+    version = subprocess.check_output([kv, "--version"], text=True).split()[1]
+    directory.mkdir()
+    cluster = (SecuredKv if secured else KvCluster)(directory, program=program)
+    return _target(cluster, f"kvstore {version}", kv.with_name("python"), data)
+
+
+def _etcd(directory: Path, data: Path, *, secured: bool) -> AbstractContextManager[Target]:
+    cluster = (SecuredEtcd if secured else EtcdCluster)(directory)
+    return _target(cluster, cluster.version, Path(sys.executable), data)
 
 
 Results = dict[tuple[DataSet, str, str], list[list[Sample]]]
@@ -141,19 +152,23 @@ def _measure(data_set: DataSet, options: argparse.Namespace) -> tuple[list[str],
         data = directory / "data.ndjson"
         data_set.write(data, options.seed)
 
-        systems = [_kvstore(directory / "this", data, Path(sys.executable).with_name("kv"), PROGRAM)]
-        systems.append(_etcd(directory, data))
+        this = Path(sys.executable).with_name("kv")
+        secured = options.secured
+        targets = [stack.enter_context(_kvstore(directory / "this", data, this, PROGRAM, secured=secured))]
+        targets.append(stack.enter_context(_etcd(directory, data, secured=secured)))
         if options.other:
             other = options.other.absolute()
-            systems.append(_kvstore(directory / "other", data, other, str(other)))
-        targets = list(map(stack.enter_context, systems))
+            targets.append(stack.enter_context(_kvstore(directory / "other", data, other, str(other), secured=secured)))
 
         results: Results = defaultdict(lambda: [[] for _ in targets])
         for number, client in product(range(options.rounds), options.clients):
-            print(f"{data_set}, round {number + 1} of {options.rounds}, {client}", file=sys.stderr)
             in_turn = list(enumerate(targets))[:: -1 if number % 2 else 1]
             for operation, (side, target) in product(OPERATIONS, in_turn):
-                results[data_set, client, operation][side].append(target.measure(client, operation))
+                sample = target.measure(client, operation)
+                results[data_set, client, operation][side].append(sample)
+                figures = "{:.2f} ms; CPU of the client {:.2f}, of the nodes {:.2f}".format(*sample)
+                title = f"{data_set}, round {number + 1}, {client}, {operation}, {target.version}"
+                print(f"{title}: {figures}", file=sys.stderr)
                 target.wait_until_idle()
 
             for target in targets:
@@ -162,27 +177,23 @@ def _measure(data_set: DataSet, options: argparse.Namespace) -> tuple[list[str],
         return [target.version for target in targets], results
 
 
-def _times(samples: list[Sample]) -> list[str]:
-    return [markdown.median(values, digits=2 if min(values) < 10 else 0) for values in zip(*samples, strict=True)]
+def _compared(ours: list[float], theirs: list[float]) -> list[str]:
+    """Both medians, and their ratio."""
+    medians = [markdown.median(times, digits=2 if min(times) < 10 else 0) for times in (ours, theirs)]
+    return [*medians, markdown.ratio(ours, theirs)]
 
 
-def _ratios(ours: list[Sample], theirs: list[Sample], significant_digits: int) -> list[str]:
-    """Of the wall time, and of the CPU time of the client and the servers together."""
-    wall = ([sample.wall_ms for sample in samples] for samples in (ours, theirs))
-    cpu = ([sample.client_ms + sample.servers_ms for sample in samples] for samples in (ours, theirs))
-    return [markdown.ratio(*wall, significant_digits), markdown.ratio(*cpu, significant_digits)]
-
-
-def _table(results: Results, other_versions: list[str]) -> str:
-    header = ["keys x value", "client", "operation", "kvstore, ms", "client's CPU", "servers' CPU"]
-    header += ["etcd, ms", "client's CPU", "servers' CPU", "ratio", "CPU ratio"]
-    for version in other_versions:
-        header += [f"ratio to {version}", "CPU ratio"]
+def _table(results: Results, side: int, version: str) -> str:
+    """Compares this release with the system `version`, whose samples are at `side`."""
+    header = ["keys x value", "client", "operation", "kvstore, ms", version, "ratio"]
+    header += ["kvstore, CPU ms", version, "ratio"]
 
     rows = []
-    for (data_set, client, operation), (ours, etcd, *others) in results.items():
-        row = [str(data_set), client, operation, *_times(ours), *_times(etcd), *_ratios(ours, etcd, 2)]
-        rows.append(row + [cell for other in others for cell in _ratios(ours, other, 3)])
+    for (data_set, client, operation), samples in results.items():
+        both = (samples[0], samples[side])
+        wall = _compared(*([sample.wall_ms for sample in each] for each in both))
+        cpu = _compared(*([sample.cpu_ms for sample in each] for each in both))
+        rows.append([str(data_set), client, operation, *wall, *cpu])
     return markdown.table(header, rows, text_columns=3)
 
 
@@ -193,20 +204,23 @@ def _data_sets(text: str) -> list[DataSet]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--other", type=Path, help="also compare with the program kv of another checkout")
+    parser.add_argument("--secured", action="store_true", help="with the TLS and auth of tests.bench.production")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--data-sets", type=_data_sets, default=DATA_SETS)
     parser.add_argument("--clients", nargs="+", choices=one_client.CALLS, default=list(one_client.CALLS))
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000), help="of the keys and values")
+    markdown.add_page_option(parser)
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the nodes are stopped
 
     results: Results = {}
     for data_set in options.data_sets:
-        (_, etcd_version, *other_versions), measured = _measure(data_set, options)
+        (_, *other_versions), measured = _measure(data_set, options)
         results |= measured
 
-    print(f"{markdown.caption(options.rounds)} Compared with {etcd_version}; seed {options.seed}.", end="\n\n")
-    print(_table(results, other_versions))
+    tables = [_table(results, side, version) for side, version in enumerate(other_versions, 1)]
+    caption = f"{markdown.caption(options.rounds)} The seed is {options.seed}."
+    markdown.publish("\n\n".join([caption, *tables]), options.page, "everyday")
 
 
 if __name__ == "__main__":

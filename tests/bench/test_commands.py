@@ -19,8 +19,8 @@ pytestmark = [pytest.mark.long, pytest.mark.skipif(find_program("wrk") is None, 
 COMMANDS = {
     "burst": ("--addresses 1 --seconds 0.2", r"usage \| 1 \| [1-9]"),
     "everyday": (
-        "--rounds 1 --data-sets 20x100 --other {kv}",
-        r"ratio to \d(?s:.*)command \| import \| [1-9](?s:.*)HTTP \| delete( \| [\d.,]+){10} \|\n",
+        "--rounds 1 --data-sets 20x100 --other {kv} --secured",
+        r"command \| import \| [1-9](?s:.*)ms \| kvstore \d(?s:.*)HTTP \| delete( \| [\d.,]+){6} \|\n",
     ),
     "eviction": ("--keys 5000 --requests 1500 --exponents 1 --shares 0.1", r"\| [1-9]\d\.\d% \| [1-9]"),
     "failover": ("--rounds 1 --seconds 0.6 --events kill", r"leader is killed \| \d.* \| \d"),

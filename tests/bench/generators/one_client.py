@@ -1,28 +1,31 @@
 """The clients of `tests.bench.everyday`. It runs as a script, with the Python of the release that it measures.
 
-    python one_client.py kvstore|etcd HOST:PORT FILE
+    python one_client.py kvstore|etcd FILE
 
-FILE has a JSON object with a `key` and a `value` on each line. For each input line `CLIENT OPERATION`, the script runs
-that operation, checks its result, and prints the number of calls, their seconds, and their seconds of CPU time.
+FILE has a JSON object with a `key` and a `value` on each line. The first input line is a `Server` in JSON. For each
+further line `CLIENT OPERATION`, the script runs that operation, checks its result, and prints the number of calls,
+their seconds, and their seconds of CPU time.
 """
 
 import atexit
 import json
+import os
 import random
 import resource
+import ssl
 import subprocess
 import sys
 import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator
 from functools import partial
-from http.client import HTTPConnection
+from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import grpc
 
-from kvstore.client import Client, Put
+from kvstore.client import Client, Put, Tls
 from kvstore.etcd.methods import METHODS
 from kvstore.model.primitives import prefix_end
 
@@ -40,6 +43,20 @@ _TIMEOUT_S: Final = 60
 _RANGE: Final = {"key": PREFIX.encode(), "range_end": prefix_end(PREFIX.encode())}
 
 Batch = list[tuple[str, bytes]]
+
+
+class Server(NamedTuple):
+    """A node. With TLS and auth, commands log in at each call, and the other clients have the `token`."""
+
+    address: str
+    ca: str | None = None
+    user: str | None = None
+    password: str | None = None
+    token: str | None = None
+
+    @property
+    def url(self) -> str:
+        return f"{'https' if self.ca else 'http'}://{self.address}"
 
 
 class Data:
@@ -70,25 +87,38 @@ class Driver(Protocol):
     def import_all(self, data: Data) -> None: ...
 
 
-def _output(*command: str, stdin: bytes = b"") -> bytes:
-    process = subprocess.run(command, input=stdin, capture_output=True, check=False)
+def _output(settings: dict[str, str | None], *command: str, stdin: bytes = b"") -> bytes:
+    environment = os.environ | {name: value for name, value in settings.items() if value is not None}
+    process = subprocess.run(command, input=stdin, env=environment, capture_output=True, check=False)
     if process.returncode:
         raise RuntimeError(f"{' '.join(command)}: {process.stderr.decode()}")
     return process.stdout
 
 
-def _request(connection: HTTPConnection, method: str, path: str, body: bytes | None = None) -> bytes:
-    connection.request(method, path, body)
-    response = connection.getresponse()
-    content = response.read()
-    if response.status >= 300:
-        raise RuntimeError(f"{method} {path}: {content!r}")
-    return content
+class _Http:
+    """One connection. `scheme` precedes the token in the header Authorization."""
+
+    def __init__(self, server: Server, scheme: str) -> None:
+        self._headers = {"Authorization": scheme + server.token} if server.token else {}
+        if server.ca:
+            context = ssl.create_default_context(cafile=server.ca)
+            self._connection = HTTPSConnection(server.address, timeout=_TIMEOUT_S, context=context)
+        else:
+            self._connection = HTTPConnection(server.address, timeout=_TIMEOUT_S)
+
+    def send(self, method: str, path: str, body: bytes | None = None) -> bytes:
+        self._connection.request(method, path, body, self._headers)
+        response = self._connection.getresponse()
+        content = response.read()
+        if response.status >= 300:
+            raise RuntimeError(f"{method} {path}: {content!r}")
+        return content
 
 
 class KvCommand:
-    def __init__(self, address: str) -> None:
-        self._run = partial(_output, str(Path(sys.executable).with_name("kv")), f"--endpoints=http://{address}")
+    def __init__(self, server: Server) -> None:
+        settings = {"KV_CACERT": server.ca, "KV_USER": server.user, "KV_PASSWORD": server.password}
+        self._run = partial(_output, settings, str(Path(sys.executable).with_name("kv")), f"--endpoints={server.url}")
 
     def put(self, key: str, value: bytes) -> None:
         self._run("put", key, "-", stdin=value)
@@ -107,8 +137,9 @@ class KvCommand:
 
 
 class KvPython:
-    def __init__(self, address: str) -> None:
-        self._client = Client([f"http://{address}"], timeout_s=_TIMEOUT_S)
+    def __init__(self, server: Server) -> None:
+        tls = Tls(server.ca) if server.ca else None
+        self._client = Client([server.url], tls=tls, token=server.token, timeout_s=_TIMEOUT_S)
         atexit.register(self._client.close)
 
     def put(self, key: str, value: bytes) -> None:
@@ -134,8 +165,8 @@ class KvPython:
 
 
 class KvHttp:
-    def __init__(self, address: str) -> None:
-        self._send = partial(_request, HTTPConnection(address, timeout=_TIMEOUT_S))
+    def __init__(self, server: Server) -> None:
+        self._send = _Http(server, scheme="Bearer ").send
 
     def put(self, key: str, value: bytes) -> None:
         self._send("PUT", f"/v1/kv/{key}", value)
@@ -163,9 +194,11 @@ class KvHttp:
 
 
 class EtcdCommand:
-    def __init__(self, address: str) -> None:
-        self._run = partial(_output, "etcdctl", f"--endpoints={address}", f"--command-timeout={_TIMEOUT_S}s")
-        self.import_all = EtcdPython(address).import_all  # etcdctl has no import
+    def __init__(self, server: Server) -> None:
+        settings = {"ETCDCTL_CACERT": server.ca, "ETCDCTL_USER": server.user, "ETCDCTL_PASSWORD": server.password}
+        options = (f"--endpoints={server.url}", f"--command-timeout={_TIMEOUT_S}s")
+        self._run = partial(_output, settings, "etcdctl", *options)
+        self.import_all = EtcdPython(server).import_all  # etcdctl has no import
 
     def put(self, key: str, value: bytes) -> None:
         self._run("put", key, stdin=value)
@@ -181,9 +214,15 @@ class EtcdCommand:
 
 
 class EtcdPython:
-    def __init__(self, address: str) -> None:
+    def __init__(self, server: Server) -> None:
         options = [("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", -1)]
-        channel = grpc.insecure_channel(address, options)
+        if server.ca:
+            credentials = grpc.ssl_channel_credentials(Path(server.ca).read_bytes())
+            channel = grpc.secure_channel(server.address, credentials, options)
+        else:
+            channel = grpc.insecure_channel(server.address, options)
+
+        self._metadata = [("token", server.token)] if server.token else None
         self._calls = {}
         for name in ("Put", "Range", "DeleteRange", "Txn", "Compact"):
             method = METHODS[f"/etcdserverpb.KV/{name}"]
@@ -213,12 +252,12 @@ class EtcdPython:
 
     def _call(self, name: str, **fields: Any) -> Any:
         call, request = self._calls[name]
-        return call(request(**fields), timeout=_TIMEOUT_S)
+        return call(request(**fields), metadata=self._metadata, timeout=_TIMEOUT_S)
 
 
 class EtcdHttp:
-    def __init__(self, address: str) -> None:
-        self._connection = HTTPConnection(address, timeout=_TIMEOUT_S)
+    def __init__(self, server: Server) -> None:
+        self._send = _Http(server, scheme="").send
 
     def put(self, key: str, value: bytes) -> None:
         self._post("put", key=key.encode(), value=value)
@@ -238,14 +277,14 @@ class EtcdHttp:
 
     def _post(self, method: str, **fields: Any) -> Any:
         body = json.dumps(fields, default=_base64).encode()
-        return json.loads(_request(self._connection, "POST", f"/v3/kv/{method}", body))
+        return json.loads(self._send("POST", f"/v3/kv/{method}", body))
 
 
 def _base64(data: bytes) -> str:
     return b64encode(data).decode()
 
 
-_DRIVERS: Final[dict[str, dict[str, Callable[[str], Driver]]]] = {
+_DRIVERS: Final[dict[str, dict[str, Callable[[Server], Driver]]]] = {
     "kvstore": {"command": KvCommand, "Python": KvPython, "HTTP": KvHttp},
     "etcd": {"command": EtcdCommand, "Python": EtcdPython, "HTTP": EtcdHttp},
 }
@@ -283,15 +322,16 @@ def _measure(calls: list[tuple[Callable[[], object], object]]) -> tuple[int, flo
 
 
 def main() -> None:
-    system, address, file = sys.argv[1:]
+    system, file = sys.argv[1:]
+    server = Server(*json.loads(sys.stdin.readline()))
     data = Data(Path(file))
-    drivers = {client: make(address) for client, make in _DRIVERS[system].items()}
+    drivers = {client: make(server) for client, make in _DRIVERS[system].items()}
     print("ready", flush=True)
 
     for line in sys.stdin:
         client, operation = line.split()
         if client == "HTTP":  # a node closes an idle connection, and only the other clients then open a new one
-            drivers[client] = _DRIVERS[system][client](address)
+            drivers[client] = _DRIVERS[system][client](server)
 
         if operation == "clear":
             calls = [(drivers["Python"].clear, None)]
