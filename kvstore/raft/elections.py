@@ -16,7 +16,6 @@ from typing import Final
 from kvstore.raft import assertions, rules
 from kvstore.raft.context import Context
 from kvstore.raft.core import CANDIDATE, LEADER
-from kvstore.raft.first_election import UNREACHABLE_AFTER_S as UNREACHABLE_AFTER_S  # released in this module
 from kvstore.raft.first_election import FirstElection
 from kvstore.storage.entry import EntryId
 from kvstore.transport.interfaces import Peer

@@ -90,10 +90,6 @@ class SimSocket(asyncio.Transport):
         """Whether a reset has arrived with no FIN before it."""
         return isinstance(self._error, ConnectionResetError)
 
-    def has_unread_data(self) -> bool:
-        """Whether the kernel holds data that the process has not read."""
-        return bool(self._unread)
-
     # -- faults
 
     def reset(self) -> None:

@@ -20,7 +20,6 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, Final, Protocol, cast
 
 import msgspec
@@ -360,7 +359,6 @@ class Incoming(Link):
         super().__init__(registry, name)
         self._keepalive: messages.Message | None = None  # the last message, if it was a keepalive
         self._repeated_at_bytes = 0  # how much of the next frame had arrived when the keepalive was last repeated
-        self._pause_timer: Timer | None = None
         self._reporter: Incoming | None = None  # the connection of this peer's busy reporter
         self._is_reporter = False
 
@@ -471,28 +469,9 @@ class Incoming(Link):
             more_follows = decoder.more
             self._keepalive = message if messages.is_keepalive(message) else None
             self._repeated_at_bytes = 0
-
-            if type(message) is messages.Pause:  # only release 0.11 sends it
-                self._end_pause()
-                self._deliver_during_pause(message, limits.PEER_PAUSE_S_MAX)
-            else:
-                deliver(name, message, more_follows)
-
-    def _deliver_during_pause(self, pause: messages.Pause, remaining_s: float) -> None:
-        """Deliver the paused peer's keepalive now, and repeatedly for `remaining_s`."""
-        interval_s = pause.interval_ms / 1000
-        if not self.ended and 0 < interval_s <= remaining_s:
-            deliver_again = partial(self._deliver_during_pause, pause, remaining_s - interval_s)
-            self._pause_timer = self.registry.call_later(interval_s, deliver_again)
-            self.registry.events.peer_message(self.name, pause.keepalive)
-
-    def _end_pause(self) -> None:
-        if self._pause_timer is not None:
-            self._pause_timer.cancel()
-            self._pause_timer = None
+            deliver(name, message, more_follows)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._end_pause()
         self.abort_reporter()
         super().connection_lost(exc)
 

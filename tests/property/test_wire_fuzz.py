@@ -43,7 +43,6 @@ STRATEGY_BY_MESSAGE_TYPE: dict[type, st.SearchStrategy[Any]] = {
     m.SnapshotReply: st.builds(m.SnapshotReply, index, index, index, index, st.booleans()),
     m.TimeoutNow: st.builds(m.TimeoutNow, index),
     m.Busy: st.builds(m.Busy, index, st.booleans()),
-    m.Pause: st.builds(m.Pause, index, st.booleans(), index),
     m.Call: st.builds(m.Call, index, name, body),
     m.TracedCall: st.builds(m.TracedCall, index, name, body, st.text(max_size=128), st.text(max_size=55)),
     m.Return: st.builds(m.Return, index, st.none() | body, st.none() | problem),

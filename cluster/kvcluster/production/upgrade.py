@@ -45,8 +45,8 @@ def require_previous_release(observed: Observed) -> None:
         reasons.append(f"the cluster is at feature level {observed.level}")
     if reasons:
         raise InstallError(
-            f"{reasons[0]}, and this version needs 0.20 or later, at feature level {FLOOR}. Nothing was changed.\n"
-            "Either go through 0.20.0 (commit f38ace3): run 'kv cluster apply --finalize' with that version, and then "
+            f"{reasons[0]}, and this version needs 0.21.0 or later, at feature level {FLOOR}. Nothing was changed.\n"
+            "Either upgrade release by release to 0.21.0: run 'kv cluster apply --finalize' with each, and then "
             "repeat this command.\n"
             "Or back up, stop all nodes and upgrade them together, which a restore does. Stop the applications, wait "
             "until 'kv status' shows no pending writes, and run: kv snapshot save FILE; kv cluster restore FILE; "

@@ -21,7 +21,6 @@ _ONE: Final = "concepts/level-one.md#exceptions"
 _CLOCKS: Final = "concepts/clocks-and-stalls.md#clocks"
 _STALLS: Final = "concepts/clocks-and-stalls.md#slow-links-and-stalls"
 _LEVELS: Final = "operations/upgrades.md#feature-levels"
-_HOLD: Final = "operations/upgrades.md#keep-the-way-back-open"
 _MOVES: Final = "operations/repair.md#move-a-node-to-another-address"
 _REMOVAL: Final = "operations/members.md#remove-a-member"
 _HEALTH: Final = "operations/health.md"
@@ -65,7 +64,6 @@ class Excuse(Enum):
     FAILED_REMOVAL = "level one left out after a failed removal", "the member resumes after 30 s", _REMOVAL
 
     # Feature levels
-    HELD_LEVEL = "known fault of a held feature level", "Corrections and operations of the higher level stay off", _HOLD
     UNKNOWN_HOLD = (
         "hold of an absent founder ignored",
         "It does not wait for a member that has never connected",

@@ -22,7 +22,6 @@ from typing import Final
 import structlog
 
 from kvstore import limits
-from kvstore.model.features import CONFIRMED_DOWNTIME
 from kvstore.model.member_health import AWAITS_EXPIRY
 from kvstore.node.admission.feature_level import FeatureLevel
 from kvstore.node.admission.proposals import Proposals
@@ -150,9 +149,8 @@ class ExpiryBarrier:
         return max(self._clock.gap_end_ms, deadlines.resumed_at_ms if deadlines.downtime_pending else 0)
 
     def _is_downtime_unconfirmed(self) -> bool:
-        machine = self._state.machine
-        can_confirm = machine.feature_level >= CONFIRMED_DOWNTIME or self._feature_level.is_rising
-        return can_confirm and machine.deadlines.downtime_pending and machine.deadlines.confirmed_offset_ms is None
+        deadlines = self._state.machine.deadlines
+        return deadlines.downtime_pending and deadlines.confirmed_offset_ms is None
 
     def _schedule_tick(self) -> None:
         if self._tick is not None:

@@ -33,8 +33,10 @@ class WallOffset:
 
     def on_wall_clock_confirmed(self) -> None:
         """Call it on the leader, while a majority of all voters agrees with its system time."""
-        if self.is_proposed or self._clock.is_asking or self._state.machine.feature_level < CONFIRMED_DOWNTIME:
+        if self.is_proposed or self._clock.is_asking:
             return
+        if self._state.machine.feature_level < CONFIRMED_DOWNTIME:
+            return  # the first leader after an upgrade with a full stop has not applied its rise of the level yet
 
         offset_ms = self._wall.wall_ms() - self._clock.now_ms()
         if self._wall.is_ignoring_jump:

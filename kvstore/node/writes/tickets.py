@@ -61,7 +61,7 @@ class IssuedTickets:
     def issue(self, count: int) -> OpenTicket | None:
         """A ticket for a call of `count` writes, or None until this node has applied a level that has tickets.
 
-        A leader of the previous release may still have a much older member, and does not check tickets for it.
+        Only the data of an old release is below that level, until the first leader has raised it.
         """
         if self._context.state.machine.feature_level < features.TICKETS:
             return None

@@ -20,6 +20,12 @@ ORIGIN = log.Origin("n2", 0x1_F6A3_C2B1, 0x0_F6A3_C2B0, 7, 1_795_472_243_070)
 ENTRY = log.encode([log.put(b"k", b"v")], STAMP)
 TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
+
+def typed(*ops: Any) -> tuple[log.Op, ...]:
+    """Decode operations that are spelled out as tuples."""
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(ops), type=tuple[log.Op, ...])
+
+
 GREETINGS = (
     framing.Hello(1, "41c2d9", "n1", "9f3a", 3, "http://127.0.0.1:8480", "127.0.0.1:8481", False, 3, 2),
     framing.Refusal("another cluster"),
@@ -41,8 +47,6 @@ MESSAGES = (
     messages.Return(33, [1, b"\x00\xff", "text", None], None),
     messages.Return(34, None, {"code": "no_leader", "status": 503, "missing": ["n3"]}),
 )
-if features.LEVEL >= 8:
-    MESSAGES += (messages.Pause(5, True, 25),)
 if features.LEVEL >= 9:
     MESSAGES += (messages.Busy(5, True),)
     GREETINGS += (
@@ -99,7 +103,7 @@ OPERATIONS = (
     log.delete_range(b"", None, (41, 9, 6)),
     log.open_session(),
     log.close_session(41),
-    *log.ops_from_wire([TXN, (*TXN, b"order 68")]),
+    *typed(TXN, (*TXN, b"order 68")),
     log.grant(60_000),
     log.grant(60_000, b"order 69"),
     log.revoke(2),
@@ -142,7 +146,7 @@ OPERATIONS = (
     log.consume(b"s", stream_actions.ClaimIdle(b"g", b"c", 5_000, streams.FIRST_ID, 10, 1, 1 << 20)),
     log.atomic_batch([steps.Guard(b"k", 5, 7, b"")], STEPS),
     log.atomic_batch([], STEPS[:1], (41, 10, 6)),
-    *log.ops_from_wire([(log.OP_LARGE_TXN, *TXN[1:])]),
+    *typed((log.OP_LARGE_TXN, *TXN[1:])),
 )
 HAS_DEADLINES = features.LEVEL >= 8
 if HAS_DEADLINES:
@@ -172,11 +176,11 @@ if features.LEVEL >= 13:
     OPERATIONS += (log.Ticket(1 << 59, 7, 2, (1, 3)),)
 if features.LEVEL >= 15:
     OPERATIONS += (log.ConfirmOffset(1_700_000_000_000), log.ConfirmOffset(-1))
-    OPERATIONS += log.ops_from_wire([(log.OP_LARGE_TXN, *TXN[1:], (41, 15, 6))])
+    OPERATIONS += typed((log.OP_LARGE_TXN, *TXN[1:], (41, 15, 6)))
 if features.LEVEL >= 16:
     UNCHANGED = (7, b"", 0, (17, (b"k", b"l"), b"app/", (b"*.yaml",)))
-    OPERATIONS += log.ops_from_wire([(log.OP_TXN, (UNCHANGED,), ((39, b"k", b"v", 0, 90_500),), ())])
-    OPERATIONS += log.ops_from_wire([(log.OP_TXN, (), ((40, b"k"), (41, b"r", b"s")), ((41, b"x", None),))])
+    OPERATIONS += typed((log.OP_TXN, (UNCHANGED,), ((39, b"k", b"v", 0, 90_500),), ()))
+    OPERATIONS += typed((log.OP_TXN, (), ((40, b"k"), (41, b"r", b"s")), ((41, b"x", None),)))
 
 HINTS = [
     log.HintedPut(b"k", b"v", STAMP.ms, 0, None),

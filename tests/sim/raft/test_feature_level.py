@@ -18,7 +18,7 @@ from kvstore.transport.interfaces import Peer
 from tests.support.store.sim_levels import NODES, others, run_until, running
 
 PUSH = commands.atomic_batch((), [steps.Push((b"list",), left=1, elements=(b"x",), only_if_present=0)])
-OF_LATEST_LEVEL = commands.with_token(large_transaction((), [txn_steps.Put(b"k", b"v", 0)], ()), b"name")
+OF_LATEST_LEVEL = large_transaction((), [txn_steps.PutExpiring(b"k", b"v", 0, 90_000)], ())
 WRITES_OF_LATER_LEVELS = (
     commands.set_setting("history_revisions_max", 500),
     commands.auth(USER_ADD, "ann", b""),
@@ -208,8 +208,8 @@ def test_a_new_leader_does_not_refuse_what_its_unapplied_entries_allow(new_clust
     cluster.start("n1")
 
     follower = running(cluster, "n3").engine
-    cluster.slow_disk("n2", 0.5, delay_s=0.02)  # so that the entry is not committed in the moment of its arrival
-    cluster.slow_disk("n1", 0.5, delay_s=0.02)
+    cluster.slow_disk("n2", 2.0, delay_s=0.02)  # so that the entry is not committed in the moment of its arrival
+    cluster.slow_disk("n1", 2.0, delay_s=0.02)
     run_until(cluster, lambda: follower.status().last_index > follower.applied_index)
     cluster.power_off("n2")  # its followers have the entry that raises the level, but not its commit
     run_until(cluster, lambda: cluster.leader() is not None)

@@ -71,7 +71,7 @@ def refusals(cluster, name):
 
 def assert_names_both_ways(reason):
     assert f"announces feature level {OLD_LEVEL}" in reason
-    assert "go through 0.20.0 (commit f38ace3)" in reason
+    assert "upgrade release by release to 0.21.0" in reason
     assert "back up, stop all nodes and upgrade them together" in reason
     assert reason.endswith("Never wipe or force out a refused node: it may hold pending writes")
 
@@ -203,7 +203,7 @@ def test_full_disks_do_not_refuse_the_rise(cluster, monkeypatch):
 @pytest.mark.parametrize(
     ("started", "hold", "level"), [(NODES, None, LEVEL), (NODES, FLOOR, FLOOR), (("n1", "n2"), None, FLOOR)]
 )
-def test_downtime_of_the_upgrade_counts_as_soon_as_the_level_allows(cluster, started, hold, level):
+def test_downtime_of_the_upgrade_counts_at_once(cluster, started, hold, level):
     with old_release(cluster, OLD_LEVEL):
         set_keys(cluster, 5_000, b"code")
         set_keys(cluster, 3_600_000, b"session")
@@ -215,7 +215,7 @@ def test_downtime_of_the_upgrade_counts_as_soon_as_the_level_allows(cluster, sta
         cluster.start(name)
     run_until(cluster, cluster.leader)
 
-    assert value(cluster, cluster.leader(), b"session") == b"v"  # no barrier waits for what the level lacks
+    assert value(cluster, cluster.leader(), b"session") == b"v"
     cluster.run_for(1.0)
     assert levels(cluster, started) == {level}
-    assert (value(cluster, "n1", b"code") is None) == (level == LEVEL)
+    assert value(cluster, "n1", b"code") is None

@@ -14,6 +14,7 @@ from kvstore.node.datatypes import keys
 from kvstore.state.views.inventory import Position
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
+from tests.support.store.old_levels import old_release
 from tests.support.store.sim_deadlines import (
     call,
     crash_all,
@@ -36,9 +37,8 @@ def new_cluster():
     silence_logs()
     with ExitStack() as stack:
 
-        def create(names=NODES, level=None):
+        def create(names=NODES):
             cluster = stack.enter_context(closing(SimCluster(names, seed=1)))
-            cluster.feature_levels_max = dict.fromkeys(names, level) if level else {}
             cluster.start_all()
             cluster.run_for(2.0)
             return cluster
@@ -180,14 +180,15 @@ def test_slow_disks_at_the_start_are_waited_for(new_cluster):
     assert not is_seen(cluster, b"code")
 
 
-def test_upgrade_by_a_restart_counts_its_downtime(new_cluster):
-    cluster = new_cluster(ALONE, level=CONFIRMED_DOWNTIME - 1)
-    set_keys(cluster, 30_000, b"code")
+def test_upgrade_by_a_restart_counts_its_downtime():
+    silence_logs()
+    with closing(SimCluster(ALONE, seed=1)) as cluster:
+        with old_release(cluster, CONFIRMED_DOWNTIME - 1):
+            set_keys(cluster, 30_000, b"code")
 
-    cluster.feature_levels_max = {}
-    restart_all(cluster, HOUR_MS)
+        restart_all(cluster, HOUR_MS)
 
-    assert not is_seen(cluster, b"code")
+        assert not is_seen(cluster, b"code")
 
 
 @each_kind_of_ttl

@@ -10,7 +10,6 @@ from kvcli.exit_codes import Exit
 from kvstore import limits
 from kvstore.client import KeyPart, txn
 from kvstore.errors import BadRequest
-from kvstore.model.features import NAMED_LARGE_TRANSACTIONS
 from tests.support.table_store import PASSWORD, TableStore
 
 STEPS_MAX = limits.LARGE_TXN_OPS_MAX
@@ -225,19 +224,6 @@ def test_delete_extra_is_refused_if_it_cannot_be_one_transaction(store, text, ha
 
     assert (done.exit_code, revision(store)) == (Exit.INVALID, before)
     assert reason in done.messages
-
-
-def test_before_the_upgrade_is_complete_a_large_file_is_split_unless_it_deletes():
-    text = variables(limits.TXN_OPS_MAX + 1)
-    with TableStore(feature_level=NAMED_LARGE_TRANSACTIONS - 1) as store:
-        refused = store.run(f"kv import - --prefix app/ --delete-extra <<< {text}")
-        assert (refused.exit_code, store.keys()) == (Exit.INVALID, [])
-
-        done = store.run(f"kv import - <<< {text}")
-        assert (done.exit_code, len(store.keys())) == (Exit.OK, limits.TXN_OPS_MAX + 1)
-        assert "not at one revision: the cluster refused" in done.messages
-
-        assert "all at revision" in store.run(f"kv import - <<< {variables(limits.TXN_OPS_MAX)}").messages
 
 
 @pytest.mark.parametrize("read_bytes", [1, 60_000], ids=["small result", "result near the limit of what is kept"])

@@ -7,6 +7,7 @@ import pytest
 
 from kvstore.model import features
 from kvstore.node.admission import feature_level
+from kvstore.node.clocks.expiry_barrier import ExpiryBarrier
 from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.leases.leases import LeaseKeeper
 from kvstore.node.membership import connections
@@ -21,6 +22,8 @@ def old_release(cluster, level):
     with pytest.MonkeyPatch.context() as old:
         for module in (features, feature_level, connections):
             old.setattr(module, "FLOOR", level)
+        if level < features.CONFIRMED_DOWNTIME:
+            old.setattr(ExpiryBarrier, "_is_downtime_unconfirmed", lambda _self: False)
         if level < features.DEADLINES:
             old.setattr(ExpiryClock, "reading", lambda _self: None)
             old.setattr(LeaseKeeper, "_write_missing_checkpoints", AsyncMock())

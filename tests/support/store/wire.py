@@ -7,6 +7,8 @@ import msgspec
 
 from kvstore.model import commands, operations
 
+_DECODER = msgspec.msgpack.Decoder(commands.Op)
+
 
 def as_tuples(part: Any) -> Any:
     """An operation, a hint or a step as the log holds it. Tuples may be mixed with them."""
@@ -21,7 +23,10 @@ def _trimmed(part: Any) -> Any:
 
 def typed(op: Any) -> commands.Op:
     """Decode an operation that is given as tuples. Raises UnknownCommand."""
-    return commands.ops_from_wire([as_tuples(op)])[0]
+    try:
+        return _DECODER.decode(msgspec.msgpack.encode(as_tuples(op)))
+    except msgspec.DecodeError as error:
+        raise commands.UnknownCommand(f"malformed or unknown operation: {error}") from error
 
 
 def is_accepted(op: Any) -> bool:

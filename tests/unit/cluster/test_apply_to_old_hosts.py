@@ -8,7 +8,7 @@ from kvstore.model.features import FLOOR, LEVEL
 from tests.support.cluster.model_hosts import ModelSite, software
 
 OLD = FLOOR - 1
-BOTH_WAYS = r"(?s)Nothing was changed.*0\.20\.0 \(commit f38ace3\).*kv cluster restore FILE"
+BOTH_WAYS = r"(?s)Nothing was changed.*release by release to 0\.21\.0.*kv cluster restore FILE"
 
 
 @pytest.fixture
@@ -16,10 +16,10 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ModelSite:
     return ModelSite(tmp_path / "kv-production", monkeypatch)
 
 
-def as_0_20(site: ModelSite, **options) -> None:
+def as_0_21(site: ModelSite, **options) -> None:
     """Apply with the previous release, which runs at every feature level."""
     own = site.kv
-    site.kv = software("0.20.0", FLOOR)
+    site.kv = software("0.21.0", FLOOR)
     with pytest.MonkeyPatch.context() as patch:
         for module in ("directory", "upgrade"):
             patch.setattr(f"kvcluster.production.{module}.FLOOR", 0)
@@ -27,25 +27,25 @@ def as_0_20(site: ModelSite, **options) -> None:
     site.kv = own
 
 
-def at_0_19(site: ModelSite) -> None:
+def at_0_20(site: ModelSite) -> None:
     site.create(3)
-    site.run_version("0.19.0", OLD)
+    site.run_version("0.20.0", OLD)
 
 
 def held_by_an_upgrade(site: ModelSite) -> None:
-    at_0_19(site)
-    as_0_20(site, request="hold")
+    at_0_20(site)
+    as_0_21(site, request="hold")
 
 
 def held_by_a_setting(site: ModelSite) -> None:
-    at_0_19(site)
+    at_0_20(site)
     site.set(f"kv2:feature_level_max={OLD}")
-    as_0_20(site)
+    as_0_21(site)
 
 
 def rolled_back(site: ModelSite) -> None:
     held_by_an_upgrade(site)
-    as_0_20(site, request="rollback")
+    as_0_21(site, request="rollback")
 
 
 def everything(site: ModelSite) -> tuple:
@@ -56,12 +56,12 @@ def everything(site: ModelSite) -> tuple:
 @pytest.mark.parametrize(
     ("arrange", "reason"),
     [
-        (at_0_19, "hosts run kvstore 0.19.0"),
+        (at_0_20, "hosts run kvstore 0.20.0"),
         (held_by_an_upgrade, f"kv1 holds the feature level at {OLD}"),
         (held_by_a_setting, f"kv2 holds the feature level at {OLD}"),
     ],
 )
-def test_old_hosts_are_refused_untouched_until_they_have_gone_through_0_20(site, arrange, reason):
+def test_old_hosts_are_refused_untouched_until_they_have_gone_through_0_21(site, arrange, reason):
     arrange(site)
     before = everything(site)
 
@@ -70,13 +70,13 @@ def test_old_hosts_are_refused_untouched_until_they_have_gone_through_0_20(site,
     site.apply(reason)
     assert everything(site) == before
 
-    as_0_20(site, request="finalize")
+    as_0_21(site, request="finalize")
     site.apply()
     assert (site.open().feature_level(), site.outages) == (LEVEL, [])
 
 
 def test_old_hosts_are_refused_while_their_nodes_are_down(site):
-    at_0_19(site)
+    at_0_20(site)
     for host in site.hosts.values():
         host.running = False
 
@@ -84,7 +84,7 @@ def test_old_hosts_are_refused_while_their_nodes_are_down(site):
 
 
 def test_an_old_cluster_is_refused_if_ssh_reaches_only_a_new_host(site):
-    at_0_19(site)
+    at_0_20(site)
     site.hosts["kv1"].installed = site.hosts["kv1"].installed._replace(wheel_digest=site.kv.digest)
     site.hosts["kv2"].reachable = False
     site.hosts["kv3"].reachable = False
@@ -93,7 +93,7 @@ def test_an_old_cluster_is_refused_if_ssh_reaches_only_a_new_host(site):
 
 
 @pytest.mark.parametrize(
-    ("arrange", "request_"), [(at_0_19, None), (held_by_an_upgrade, "finalize"), (rolled_back, "upgrade")]
+    ("arrange", "request_"), [(at_0_20, None), (held_by_an_upgrade, "finalize"), (rolled_back, "upgrade")]
 )
 def test_a_restore_upgrades_old_hosts_with_a_full_stop(site, arrange, request_):
     arrange(site)
@@ -108,7 +108,7 @@ def test_a_restore_upgrades_old_hosts_with_a_full_stop(site, arrange, request_):
 
 
 def test_an_interrupted_restore_of_old_hosts_can_be_repeated(site):
-    at_0_19(site)
+    at_0_20(site)
     site.restore()
     site.hosts["kv2"].starts = False
     site.apply("rolled back", replace_data=True)
@@ -118,7 +118,7 @@ def test_an_interrupted_restore_of_old_hosts_can_be_repeated(site):
     assert site.open().feature_level() == LEVEL
 
 
-@pytest.mark.parametrize(("arrange", "request_"), [(at_0_19, "hold"), (held_by_an_upgrade, None)])
+@pytest.mark.parametrize(("arrange", "request_"), [(at_0_20, "hold"), (held_by_an_upgrade, None)])
 def test_a_restore_neither_keeps_an_old_hold_nor_drops_it_silently(site, arrange, request_):
     arrange(site)
     site.restore()

@@ -13,7 +13,9 @@ import pytest
 from kvstore.model import commands, operations
 from kvstore.model.idempotency import op_digest
 from kvstore.transport import framing
+from kvstore.transport.messages import BadMessage
 from tests.golden.releases.frames import envelope_fields, main, message_fields, payload
+from tests.support.store import wire
 
 RELEASES = sorted((Path(__file__).parents[2] / "golden" / "releases").glob("*/frames.json"))
 
@@ -49,6 +51,11 @@ def test_old_greetings_decode_and_are_a_prefix_of_the_current_encoding(recorded_
 
 def test_old_messages_decode_and_encode_identically(recorded_release: dict[str, Any]) -> None:
     for kind, fields, data in recorded_frames(recorded_release, "messages"):
+        if kind == "Pause":  # its tag stays reserved
+            with pytest.raises(BadMessage):
+                framing.decode_message(data)
+            continue
+
         message = framing.decode_message(data)
         assert (type(message).__name__, message_fields(message)) == (kind, fields)
         assert payload(framing.encode_message(message)) == data
@@ -116,7 +123,7 @@ def test_the_decoder_converts_nothing_that_it_accepts() -> None:
         _, kind, ops, *_ = msgpack.unpackb(data)
         for op in mutations(ops[0]) if kind == commands.KIND_OPS and len(ops) == 1 else ():
             try:
-                (decoded,) = commands.ops_from_wire([op])
+                decoded = wire.typed(op)
             except commands.UnknownCommand:
                 refused += 1
             else:

@@ -21,12 +21,12 @@ from typing import Final
 from kvjepsen.checking.replay import model, unchanged
 from kvjepsen.checking.replay.calls import Call, RealTime, collect_calls
 from kvjepsen.checking.replay.deadlines import Deadlines
-from kvjepsen.checking.replay.leases import EarlyExpiry, Leases
+from kvjepsen.checking.replay.leases import Leases
 from kvjepsen.checking.replay.model import LEASE, LEASE_GONE, VALUE, Prediction
 from kvjepsen.checking.replay.timeline import Timeline
 from kvjepsen.checking.replay.watches import check_watch
 from kvjepsen.checking.verdict import Findings, Result, first_findings
-from kvjepsen.records import History
+from kvjepsen.records import NEVER, History
 
 GUARANTEE: Final = "every response and every watch event is exactly that of a model of the store"
 
@@ -49,9 +49,10 @@ class Replay(Result):
     unjudged: int
 
 
-def check(history: History, early: EarlyExpiry | None = None, *, has_all_tombstones: bool = True) -> Replay:
+def check(history: History, early_from_ns: int = NEVER, *, has_all_tombstones: bool = True) -> Replay:
     """Check every response and every watch. The verdict is UNKNOWN if most responses could not be judged.
 
+    From `early_from_ns` on, wrong wall clocks may end leases early.
     Without `has_all_tombstones`, the store may have dropped recent ones, so any comparison `unchanged` may fail.
     """
     findings = Findings()
@@ -61,10 +62,10 @@ def check(history: History, early: EarlyExpiry | None = None, *, has_all_tombsto
 
     timeline = Timeline(calls, watches)
     real_time = RealTime(calls, deliveries)
-    leases = Leases(calls, timeline, early, findings)
+    leases = Leases(calls, timeline, early_from_ns, findings)
     events = sum(check_watch(watch, timeline, real_time, findings) for watch in watches)
 
-    deadlines = Deadlines(calls, timeline, early)
+    deadlines = Deadlines(calls, timeline, early_from_ns)
     replayer = _Replayer(calls, timeline, real_time, leases, deadlines, findings, has_all_tombstones=has_all_tombstones)
     replayer.explain_revisions()
     answered = [call for call in calls if call.response is not None or call.is_committed]

@@ -2,9 +2,10 @@
 
 from collections.abc import Sequence
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.replay import model
 from kvjepsen.checking.replay.calls import Call
-from kvjepsen.checking.replay.leases import EarlyExpiry, guaranteed_ns
+from kvjepsen.checking.replay.leases import guaranteed_ns
 from kvjepsen.checking.replay.model import LEASE, MOD_REVISION, VALUE
 from kvjepsen.checking.replay.timeline import Timeline
 
@@ -12,9 +13,9 @@ from kvjepsen.checking.replay.timeline import Timeline
 class Deadlines:
     """Tells which deletes of a history can be expiries."""
 
-    def __init__(self, calls: Sequence[Call], timeline: Timeline, early: EarlyExpiry | None) -> None:
+    def __init__(self, calls: Sequence[Call], timeline: Timeline, early_from_ns: int) -> None:
         self._timeline = timeline
-        self._early = early
+        self._early_from_ns = early_from_ns
         self._earliest_ns: dict[str, int] = {}  # by the value that was put with a time to live
         self._keeping: set[str] = set()  # the values that were put with `keep_lease`, which also keeps a deadline
 
@@ -42,4 +43,4 @@ class Deadlines:
             return False
         if at_ns >= self._earliest_ns[row[VALUE]]:
             return True
-        return self._early is not None and self._early.excuse.covers(at_ns >= self._early.from_ns, case=row[VALUE])
+        return Excuse.EARLY_EXPIRY.covers(at_ns >= self._early_from_ns, case=row[VALUE])

@@ -6,7 +6,7 @@ A grant, and the end of a lease without keys, take no revision. So a lease's lif
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.replay.calls import Call
@@ -22,13 +22,6 @@ _ROUNDING_NS: Final = 2 * 10**6  # the store counts in milliseconds
 def guaranteed_ns(ttl_s: float) -> int:
     """How long a time to live lasts at least, on the clients' clock."""
     return int(ttl_s * _CLOCK_RATE_MIN * 1e9) - _ROUNDING_NS
-
-
-class EarlyExpiry(NamedTuple):
-    """From which time on wrong wall clocks may end leases early, and the sentence of the manual that allows it."""
-
-    from_ns: int
-    excuse: Excuse
 
 
 @dataclass(slots=True)
@@ -67,11 +60,9 @@ class Lease:
 class Leases:
     """The leases of a history, by id."""
 
-    def __init__(
-        self, calls: Sequence[Call], timeline: Timeline, early: EarlyExpiry | None, findings: Findings
-    ) -> None:
+    def __init__(self, calls: Sequence[Call], timeline: Timeline, early_from_ns: int, findings: Findings) -> None:
         self._leases: defaultdict[int, Lease] = defaultdict(Lease)
-        self._early = early
+        self._early_from_ns = early_from_ns
         self._findings = findings
 
         for call in calls:
@@ -116,7 +107,7 @@ class Leases:
         return is_revoked or at_ns >= known.guaranteed_until_ns() or self._is_excused(lease, at_ns)
 
     def _is_excused(self, lease: int, at_ns: int) -> bool:
-        return self._early is not None and self._early.excuse.covers(at_ns >= self._early.from_ns, case=lease)
+        return Excuse.EARLY_EXPIRY.covers(at_ns >= self._early_from_ns, case=lease)
 
     def check(self) -> None:
         """Check the responses about each lease against each other, once `found` and `missed` are complete."""

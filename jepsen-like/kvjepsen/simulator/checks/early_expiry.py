@@ -2,10 +2,7 @@
 
 from collections.abc import Sequence
 
-from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.checks.history import EarlyExpiry
 from kvjepsen.simulator.environment.clocks import JUMP_ACCEPTED_S
-from kvjepsen.simulator.faults.upgrades import Hold
 from kvjepsen.simulator.faults.wall_clocks import WRONG_CLOCKS
 from kvjepsen.simulator.planning.plan import Schedule
 from kvstore.model import commands
@@ -13,8 +10,8 @@ from kvstore.raft.membership import decode_configuration
 from kvstore.storage.entry import CONFIGURATION, REGULAR_ENTRY, LogEntry
 
 
-def early_expiry(plan: Schedule, committed: Sequence[LogEntry]) -> EarlyExpiry | None:
-    """What the faults of `plan` and the log so far excuse. None if no key may expire early."""
+def early_expiry_from_s(plan: Schedule, committed: Sequence[LogEntry]) -> float | None:
+    """From which virtual time on the faults of `plan` and the log so far let keys expire early; None if never."""
     faults = sorted(fault for fault in plan.faults if fault.kind in WRONG_CLOCKS)
     if not faults or not _has_downtime(committed):
         return None
@@ -29,10 +26,8 @@ def early_expiry(plan: Schedule, committed: Sequence[LogEntry]) -> EarlyExpiry |
         overlapping = (other for other in faults if other.at_s <= fault.at_s <= other.until_s + 2 * JUMP_ACCEPTED_S)
         wrong = {name for other in overlapping for name in other.nodes}
         if any(2 * len(wrong & voters) > len(voters) for voters in voter_sets):
-            return EarlyExpiry(fault.at_s, Excuse.EARLY_EXPIRY)
-
-    # Below feature level 15, a minority's clocks can be enough.
-    return EarlyExpiry(faults[0].at_s, Excuse.HELD_LEVEL) if plan.has_fault(Hold.name) else None
+            return fault.at_s
+    return None
 
 
 def _has_downtime(committed: Sequence[LogEntry]) -> bool:

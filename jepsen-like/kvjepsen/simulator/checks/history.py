@@ -124,13 +124,6 @@ class InjectedFaults(NamedTuple):
         return Excuse.ROLLBACK.covers(undone, write)
 
 
-class EarlyExpiry(NamedTuple):
-    """From which virtual time on keys may expire early, and why."""
-
-    from_s: float
-    excuse: Excuse
-
-
 class History:
     """The operations of a run.
 

@@ -10,17 +10,17 @@ from kvjepsen.checking import revisions
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.revision_index import RevisionIndex
 from kvjepsen.records import ABSENT, NEVER, UNMET, Operation
-from kvjepsen.simulator.checks.history import CLOCK_RATE_ERROR, EarlyExpiry, History, RecordedOperation, Violation
+from kvjepsen.simulator.checks.history import CLOCK_RATE_ERROR, History, RecordedOperation, Violation
 from kvstore.model.commands import MUST_EXIST
 from kvstore.model.results import Receipt
 
 _NANOSECOND_S: Final = 1e-9  # one position, so that an expiry is invoked after its put
 
 
-def check_registers(history: History, allowed: EarlyExpiry | None = None) -> None:
+def check_registers(history: History, early_from_s: float | None = None) -> None:
     """Check that each key is a linearizable register, and each read as new as its revision. Raises Violation.
 
-    `allowed` says from when on keys may have expired early.
+    From the virtual time `early_from_s` on, keys may have expired early.
     """
     if Excuse.COPY_LOAD.covers(history.has_lost_log, "registers"):
         return  # no client knows which values the keys were left with
@@ -28,10 +28,10 @@ def check_registers(history: History, allowed: EarlyExpiry | None = None) -> Non
     try:
         _check(history, early_from_s=math.inf)
     except Violation:
-        if allowed is None:
+        if early_from_s is None:
             raise
-        _check(history, allowed.from_s)
-        allowed.excuse.use(case="registers")
+        _check(history, early_from_s)
+        Excuse.EARLY_EXPIRY.use(case="registers")
 
 
 def _check(history: History, early_from_s: float) -> None:

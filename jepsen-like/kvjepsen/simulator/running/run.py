@@ -20,7 +20,7 @@ from unittest import mock
 
 from kvjepsen.checking.excuses import Excuse, counting_excuses
 from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
-from kvjepsen.simulator.checks.early_expiry import early_expiry
+from kvjepsen.simulator.checks.early_expiry import early_expiry_from_s
 from kvjepsen.simulator.checks.history import History, InjectedFaults, RecordedOperation, Violation
 from kvjepsen.simulator.checks.level_one import check_level_one, evidence_of_clients
 from kvjepsen.simulator.checks.logged_errors import failing_on_logged_exceptions
@@ -279,7 +279,7 @@ class Run:
         check_level_all(self.cluster, self._reliable_voters(), write)
 
     def _check_from_outside(self) -> None:
-        check_registers(self.history, early_expiry(self.schedule, self.cluster.invariants.committed))
+        check_registers(self.history, early_expiry_from_s(self.schedule, self.cluster.invariants.committed))
         check_level_one(evidence_of_clients(self.history, self._injected_faults()))
         for workload in self.workloads:
             workload.check_responses()
@@ -301,7 +301,7 @@ class Run:
     def _check_responses(self, committed: Sequence[LogEntry]) -> None:
         """Check the history so far, while requests may be in flight."""
         LogInvariants(self.history, self._injected_faults()).check_responses(self._log(committed))
-        check_registers(self.history, early_expiry(self.schedule, committed))
+        check_registers(self.history, early_expiry_from_s(self.schedule, committed))
 
     def _log(self, committed: Sequence[LogEntry]) -> CommittedLog:
         return CommittedLog(committed, self.cluster.invariants.restored_index)

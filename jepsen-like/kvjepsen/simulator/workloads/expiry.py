@@ -8,9 +8,9 @@
    link had held. So it may set the clock back, but by no more than a link has held data for it.
    If a leader reports that no node knew the time (a downtime), the deadline moves by `_DOWNTIME_ERROR_S_MAX`.
    The lease of a put counts as a key until its first keepalive is sent, unless the feature level is held.
-3. After a downtime with wrong clocks or a held feature level, only the time in which the cluster served writes is sure
-   to count. The same holds for a long lease, except that each new leader may extend it by `LONG_LEASE_MS`. A short
-   lease starts again with each leader. Any lease may outlast the long turn of a follower, which could hold its renewal.
+3. After a downtime with wrong clocks, only the time in which the cluster served writes is sure to count. The same
+   holds for a long lease, except that each new leader may extend it by `LONG_LEASE_MS`. A short lease starts again
+   with each leader. Any lease may outlast the long turn of a follower, which could hold its renewal.
 
 The cluster counts as serving writes between two consecutive probe writes that the same leader acknowledged promptly.
 The sum of those intervals is the *serving time*, a clock that stops during outages: after 10 s with an outage of 3 s,
@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from unittest import mock
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.simulator.checks.early_expiry import early_expiry
+from kvjepsen.simulator.checks.early_expiry import early_expiry_from_s
 from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.faults.upgrades import Hold
 from kvjepsen.simulator.faults.wall_clocks import WRONG_CLOCKS
@@ -113,7 +113,7 @@ class ExpiryWorkload(SimWorkload):
         self._cluster = cluster
         self._seed = schedule.seed
         self._schedule = schedule
-        self._can_measure_downtime = not schedule.has_fault(Hold.name, *WRONG_CLOCKS)
+        self._can_measure_downtime = not schedule.has_fault(*WRONG_CLOCKS)
         self._tasks = Tasks("expiry", cluster.loop)
         self._unexpired: list[_ExpiringItem] = []
 
@@ -269,8 +269,8 @@ class ExpiryWorkload(SimWorkload):
 
     def _may_clocks_expire_early(self, item: _ExpiringItem) -> bool:
         """Whether the wall clocks so far excuse an early expiry after a downtime."""
-        allowed = early_expiry(self._schedule, self._cluster.invariants.committed)
-        return allowed is not None and allowed.excuse.covers(allowed.from_s <= self._cluster.time.now, case=item.name)
+        from_s = early_expiry_from_s(self._schedule, self._cluster.invariants.committed)
+        return from_s is not None and Excuse.EARLY_EXPIRY.covers(from_s <= self._cluster.time.now, case=item.name)
 
     def _check_not_late(self, machine: Machine) -> None:
         """Check rules 2 and 3 against the leader's state, and stop tracking expired items. Raises Violation."""
@@ -313,10 +313,8 @@ class ExpiryWorkload(SimWorkload):
         if self._cluster.time.now > item.guaranteed_until_s + _LATENESS_ALLOWED_S:
             if item.deadline_s is None:
                 Excuse.EXTENDED_LEASE.use(case=item.name)
-            elif self._schedule.has_fault(*WRONG_CLOCKS):
-                Excuse.SHORT_DOWNTIME.use(case=item.name)
             else:
-                Excuse.HELD_LEVEL.use(case=item.name)
+                Excuse.SHORT_DOWNTIME.use(case=item.name)
 
     def _due_served_s(self, item: _ExpiringItem, began_served_s: float) -> float:
         """Return the total serving time of the cluster at which `item` is due to expire, without any tolerance."""

@@ -10,9 +10,8 @@ from contextlib import suppress
 from typing import Final
 
 from kvjepsen.checking import replay
-from kvjepsen.checking.replay.leases import EarlyExpiry
-from kvjepsen.records import ANY_NODE, Pairing, Recorder
-from kvjepsen.simulator.checks.early_expiry import early_expiry
+from kvjepsen.records import ANY_NODE, NEVER, Pairing, Recorder
+from kvjepsen.simulator.checks.early_expiry import early_expiry_from_s
 from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.environment.protocols import ProtocolHosts
 from kvjepsen.simulator.environment.transport import SimTransport
@@ -116,12 +115,12 @@ class ModelWorkload(SimWorkload):
         await self._watches.stop()
 
     def check_responses(self) -> None:
-        allowed = early_expiry(self._plan, self._cluster.invariants.committed)
-        early = None if allowed is None else EarlyExpiry(round(allowed.from_s * 1e9), allowed.excuse)
+        early_from_s = early_expiry_from_s(self._plan, self._cluster.invariants.committed)
+        early_from_ns = NEVER if early_from_s is None else round(early_from_s * 1e9)
         history = self._pairing.history
         nodes = filter(None, map(self._cluster.node, self._cluster.processes))
         has_all_tombstones = all(node.machine.stamp_floor == ZERO_STAMP for node in nodes)
-        result = replay.check(history, early, has_all_tombstones=has_all_tombstones)
+        result = replay.check(history, early_from_ns, has_all_tombstones=has_all_tombstones)
         self._counts = {"model_responses": result.responses, "model_unjudged": result.unjudged}
 
         if result.findings:

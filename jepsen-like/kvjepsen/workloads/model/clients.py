@@ -77,16 +77,12 @@ class _NamedWrite(NamedTuple):
 
 
 class Clients:
-    """The clients of the workload, which share one generator.
-
-    If `spares_old_faults` is set, the history omits two responses that nodes of 0.20.0 get wrong.
-    """
+    """The clients of the workload, which share one generator."""
 
     def __init__(self, environment: Environment, generator: Generator, rng: random.Random, run_id: str) -> None:
         """`run_id` makes the idempotency keys differ from those of earlier runs on the same cluster."""
         self.environment = environment
         self.generator = generator
-        self.spares_old_faults = False
         self._rng = rng
         self._run_id = run_id
         self._answered: deque[_NamedWrite] = deque(maxlen=_NAMED_WRITES_KEPT)
@@ -149,8 +145,6 @@ class Clients:
         except AttemptFailed as error:
             answers = [_failed(request, error) for request in requests]
         for invocation, answer in zip(invocations, answers, strict=True):
-            if self.spares_old_faults and level == "all":
-                answer.fields.pop("acked", None)  # an operation without effect lowers this count for its whole batch
             self._complete(invocation, answer)
 
     async def _repeat_late(self, client: Client) -> None:
@@ -243,10 +237,7 @@ class Clients:
             answer = wire.decode(request, await self._exchange(node, wire.encode(request, level, TIMEOUT_S)))
         except AttemptFailed as error:
             answer = _failed(request, error)
-
-        # A lease that ends while it is read may be shown with time left, but without its keys.
-        is_spared = self.spares_old_faults and request["call"] == "lease" and (answer.response or {}).get("keys") == []
-        self._complete(invocation, wire.no_response(request, "unjudged", is_sent=True) if is_spared else answer)
+        self._complete(invocation, answer)
 
         if answer.oldest_revision:
             self.generator.oldest_revision = answer.oldest_revision
@@ -275,7 +266,7 @@ class Clients:
         record[answer.outcome](invocation, **answer.fields)
 
         # A fault may cause a refusal, but not an unmet condition, a read before the history, or a spared response.
-        is_expected = answer.response is not None or answer.fields["error"] in ("compacted", "unjudged")
+        is_expected = answer.response is not None or answer.fields["error"] == "compacted"
         self.environment.counts["refused" if answer.outcome == "fail" and not is_expected else answer.outcome] += 1
 
     # -- the end of a run

@@ -11,8 +11,6 @@ from functools import partial
 from typing import Final
 
 from kvjepsen.checking import replay, wall_clocks
-from kvjepsen.checking.excuses import Excuse
-from kvjepsen.checking.replay.leases import EarlyExpiry
 from kvjepsen.records import ANY_NODE, History
 from kvjepsen.workloads.model.clients import RETRY_PAUSE_S, Client, Clients, Environment
 from kvjepsen.workloads.model.library_watches import watch_over_etcd, watch_with_client
@@ -28,7 +26,6 @@ from kvstore.util.tasks import Tasks
 _SIZES: Final = Sizes(ttls_s=(1.0, 1.0, 1.0, 1.5, 2.0, 90.0), value_bytes=(0,) * 20 + (100, 300, 3_000, 20_000))
 _VISITORS: Final = 3
 _CATCH_UP_S_MAX: Final = 60.0
-_LEVEL_OF_0_20: Final = 14
 _LEVEL_OF_0_22: Final = 16
 
 
@@ -103,9 +100,7 @@ class Model(Workload):
             revision = listing.fields.get("revision")
         if revision is not None:
             self._followers = self._create_followers(revision)
-            feature_level = await self._feature_level()
-            self._clients.spares_old_faults = feature_level <= _LEVEL_OF_0_20
-            self._clients.generator.has_level_16 = feature_level >= _LEVEL_OF_0_22
+            self._clients.generator.has_level_16 = await self._feature_level() >= _LEVEL_OF_0_22
 
         async with self._following() as watches:
             for number in range(_VISITORS):
@@ -170,5 +165,5 @@ class Model(Workload):
 
     @staticmethod
     def checks(history: History) -> list[Check]:
-        early = EarlyExpiry(wall_clocks.majority_wrong_from_ns(history), Excuse.EARLY_EXPIRY)
-        return [make_check("model", replay.GUARANTEE, replay.check(history, early), history)]
+        early_from_ns = wall_clocks.majority_wrong_from_ns(history)
+        return [make_check("model", replay.GUARANTEE, replay.check(history, early_from_ns), history)]

@@ -6,8 +6,6 @@ import itertools
 import pytest
 
 from kvjepsen.checking import replay
-from kvjepsen.checking.excuses import Excuse
-from kvjepsen.checking.replay.leases import EarlyExpiry
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.records import Recorder
 from tests.support.harness.recorded import parse_history
@@ -65,10 +63,10 @@ class Story:
         invocation = self._recorder.invoke(next(self._numbers), "watch", key="model/watches", value=request)
         self._recorder.ok(invocation, value={"after": after, "until": until, "revisions": revisions})
 
-    def check(self, until=99, early=None):
+    def check(self, until=99, **options):
         self.watch(10, until, self.revisions, prefix="", everything=True, **{"from": 11})
         self.send("get", ABSENT, 99, key="none")
-        return replay.check(parse_history(self._sink), early)
+        return replay.check(parse_history(self._sink), **options)
 
     def kinds(self, **options):
         return {finding.kind for finding in self.check(**options).findings}
@@ -271,7 +269,7 @@ def test_keys_last_for_the_time_to_live_after_the_last_keepalive(story, lifetime
 def test_wrong_clocks_excuse_an_early_expiry_from_their_time_on(story, from_ns, kinds):
     story.put("b", "2", 12, lease=7, ttl_s=1.0)
     story.change(13, b=None)
-    assert story.kinds(early=EarlyExpiry(from_ns, Excuse.EARLY_EXPIRY)) == kinds
+    assert story.kinds(early_from_ns=from_ns) == kinds
 
 
 @pytest.mark.parametrize(("is_revoked", "kinds"), [(False, {"expired early"}), (True, set())])

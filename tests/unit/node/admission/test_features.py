@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.errors import UnknownFeatureLevel
 from kvstore.model import txn_steps
-from kvstore.model.commands import ConfirmOffset, checked, put, set_setting, with_token
+from kvstore.model.commands import checked, put, set_setting, with_token
 from kvstore.model.features import FEATURE_LEVEL, FLOOR, LEVEL
 from kvstore.model.operations import is_well_formed, required_level, within_limits
 from kvstore.model.settings import CLUSTER_SETTING_BOUNDS, default_settings, with_defaults
@@ -21,9 +21,9 @@ OLD_HELLO = ["hello", 1, "cluster", "n2", "identity", 3, "http://x", "x:1", True
 
 def test_only_what_the_previous_release_lacks_needs_more_than_the_floor() -> None:
     large = large_transaction((), [txn_steps.Delete(b"k")], ())
-    for op, level in ((put(b"k", b"v"), FLOOR), (large, FLOOR), (with_token(large, b"name"), 15)):
+    new = large_transaction((), [txn_steps.DeleteString(b"k")], ())
+    for op, level in ((put(b"k", b"v"), FLOOR), (with_token(large, b"name"), FLOOR), (new, LEVEL)):
         assert required_level(op) == required_level(checked(op, auth_revision=7)) == level
-    assert required_level(ConfirmOffset(0)) == 15
 
 
 def test_feature_level_never_falls_and_an_unsupported_one_stops_the_node() -> None:

@@ -261,8 +261,7 @@ async def test_batch_refuses_only_operations_that_an_old_member_does_not_support
     engine.status = lambda: SimpleNamespace(term=0)
     writes._context.state.machine = new_machine(level=FLOOR)
 
-    named_large = commands.with_token(large_transaction((), [txn_steps.Delete(b"a")], ()), b"name")
-    ops = [named_large, commands.put(b"b", b"v")]
+    ops = [large_transaction((), [txn_steps.DeleteString(b"a")], ()), commands.put(b"b", b"v")]
     new, plain = await submit_and_wait(writes, ops, deadline_in(0.005))
     assert isinstance(new, UpgradeIncomplete)
     assert isinstance(plain, Overloaded)  # it was accepted, and timed out in the stalled queue
