@@ -2,6 +2,8 @@
 
 Every chance comes with its complement (`..._failure`, `..._unavailability`), and each is a sum of positive terms: a
 loss of 1e-30 is as exact as one of 0.3, while 1 - 1e-30 is 1.
+
+A parameter of the type `P` is one probability or an array of them, and the result has the same shape.
 """
 
 import math
@@ -13,8 +15,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvstore.limits import ODDS_NODES_MAX
-
-# A probability: one, or an array of them; the result has the same shape.
 
 YEAR_S: Final = 31_557_600.0  # a Julian year, 365.25 days
 LEVELS: Final = ("one", "quorum", "all")

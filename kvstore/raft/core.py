@@ -4,6 +4,14 @@ As published, the library runs its own thread, sockets and files, and replies be
 decide itself when a message may leave. So `Core`, a subclass of SyncObj, gives the library a clock, a log and a network
 that do no I/O.
 
+The library makes these decisions of Raft. All others are kvstore's own (`rules`).
+
+- **To campaign:** the node begins the next term, and votes for itself (`campaign_if_due`).
+- **To vote:** for one candidate in a term, and only if that candidate's last entry has a later term than this node's,
+  or the same term and at least the same index (`vote`).
+- **To lead,** with the votes of a majority (`count_vote`).
+- **To follow** a new leader, and to replace the entries that conflict with its log (`follow`, `replace_tail`).
+
 A method such as `Core.vote` or `Core.replace_tail` builds the message that the library expects, delivers it, and
 returns what the library has decided. The library's messages never leave this module.
 
