@@ -148,6 +148,21 @@ def test_keepalive_does_not_revive_a_key_that_expired_in_a_downtime(new_cluster,
     assert not is_seen(cluster, b"code")
 
 
+@pytest.mark.parametrize("level", [PUNCTUAL_OWN_LEASES - 1, LEVEL])
+def test_keepalive_waits_for_a_backlog_only_to_revive_no_key(new_cluster, level):
+    cluster = new_cluster(ALONE, level)
+    granted = grant(cluster, 5_000)
+    set_backlog(cluster, 500, count=300)
+    overdue = put_with_own_lease(cluster, 1_000, b"code")
+
+    past_any_grace_s = 2 + limits.LONG_LEASE_MS / 1000
+    assert freeze(cluster, past_any_grace_s, lambda node: node.keep_alive([granted], timeout_s=1.0)) == [5_000]
+    assert keys_left(cluster) > 200
+
+    assert keep_alive(cluster, overdue, timeout_s=10.0) == [0]
+    assert not is_seen(cluster, b"code")
+
+
 def test_one_keepalive_renews_the_living_leases_and_reports_the_overdue_one(new_cluster):
     cluster = new_cluster()
     granted = grant(cluster, 5_000)
@@ -260,6 +275,16 @@ def test_node_that_was_frozen_serves_no_key_that_expired_meanwhile(new_cluster, 
         return (await node.get(b"code", level=Level.QUORUM, timeout_s=3.0)).record is None
 
     assert freeze(cluster, 2.1, is_absent)
+
+
+def test_key_that_was_due_just_before_a_stall_is_no_backlog(new_cluster):
+    cluster = new_cluster(ALONE)
+    due_s = set_backlog(cluster, 1_000, count=100)
+    cluster.run_for(due_s + 0.2 - cluster.time.now)
+
+    freeze(cluster, 3.0, lambda node: node.get(b"k", level=Level.QUORUM, timeout_s=3.0))
+
+    assert keys_left(cluster) == 0
 
 
 @pytest.mark.parametrize(("lag_s", "stall_s"), [(1.0, 3.0), (-0.1, 1.5)], ids=["backlog before it", "short stall"])
