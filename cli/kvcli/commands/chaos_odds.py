@@ -409,8 +409,8 @@ def _build_document(
     planned: list[Trial], results: Results, layouts: list[Layout], ps: list[float], seconds: float
 ) -> dict[str, Any]:
     from kvjepsen.odds.clusters import summarize_failover
+    from kvjepsen.odds.evaluation import build_document, evaluate
     from kvjepsen.odds.scheduler import remaining_trials
-    from kvjepsen.odds.verdict import build_document, evaluate
 
     unreached = remaining_trials(planned, results)
     evaluation = evaluate(

@@ -15,12 +15,12 @@ from click.testing import CliRunner
 
 from kvcli.main import cli
 from kvjepsen.mutants.odds import MUTANTS
+from kvjepsen.odds.evaluation import evaluate
 from kvjepsen.odds.kinds import KINDS, PUT
 from kvjepsen.odds.over_time import evaluate_over_time
 from kvjepsen.odds.plan import FAULTS, FailureModel, Layout, NodeFailure, Trial, exhaustive_trials, plan_trials
 from kvjepsen.odds.results import Observation
 from kvjepsen.odds.simulated import simulate, simulate_all, simulate_over_time
-from kvjepsen.odds.verdict import evaluate
 from tests.support.long_cases import long_except
 
 

@@ -7,11 +7,11 @@ from click.testing import CliRunner
 
 from kvcli.main import cli
 from kvjepsen.mutants.odds import MUTANTS
+from kvjepsen.odds.evaluation import evaluate
 from kvjepsen.odds.in_flight import describe
 from kvjepsen.odds.plan import FAULTS, Trial
 from kvjepsen.odds.results import InFlightCount, parse_observation
 from kvjepsen.odds.simulated import SimulatedCluster, simulate
-from kvjepsen.odds.verdict import evaluate
 from kvjepsen.odds.write import Attempt
 from tests.support.long_cases import long_except
 

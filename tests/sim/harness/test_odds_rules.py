@@ -12,13 +12,13 @@ from kvjepsen.mutants.odds import MUTANTS
 from kvjepsen.odds import simulated
 from kvjepsen.odds.combinations.plan import plan_combinations
 from kvjepsen.odds.combinations.trial import run_combination
+from kvjepsen.odds.evaluation import evaluate
 from kvjepsen.odds.kinds import BACKUP, DELETE, KINDS, PUT, READ
 from kvjepsen.odds.plan import FAULTS, FailureModel, Trial
 from kvjepsen.odds.probes import Probes
 from kvjepsen.odds.simulated import SimulatedCluster, _ServingCluster, simulate
 from kvjepsen.odds.trials import subset
 from kvjepsen.odds.trials.injection import FREEZE_THEN_KILL, Failure
-from kvjepsen.odds.verdict import evaluate
 from tests.support.harness import lying_stores as lies
 
 BY_NAME = {kind.name: kind for kind in KINDS}

@@ -2,9 +2,9 @@
 
 from typing import Any
 
+from kvjepsen.odds.evaluation import Evaluation, build_document, evaluate
 from kvjepsen.odds.plan import LEVELS, Trial, is_available
 from kvjepsen.odds.results import Observation, Outcome
-from kvjepsen.odds.verdict import Evaluation, build_document, evaluate
 
 
 def correct_observation(trial: Trial) -> Observation:

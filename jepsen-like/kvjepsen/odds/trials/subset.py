@@ -10,6 +10,9 @@
 
 The settling time before step 4 depends only on the election timeout. The leader notices that it has lost its majority
 within one timeout, an election ends within another, and _SETTLE_ELECTIONS adds half of a third.
+
+Simulated clusters run on virtual time, in which waiting is free. So only they take step 5, and only their faults may
+last until the nodes have disconnected their silent peers.
 """
 
 import asyncio
@@ -28,18 +31,19 @@ from kvjepsen.odds.trials.waits import POLL_S, wait_healthy
 from kvstore import limits
 from kvstore.util.tasks import Tasks
 
+# Times in units of the longest election timeout.
 _SETTLE_ELECTIONS: Final = 2.5
-_HEAD_START_S_MAX: Final = 0.03
-# An election usually takes one longest election timeout to notice the failure, and half of one to vote. A split vote
-# can take longer.
+# An election usually takes one timeout to notice the failure, and half of one to vote. A split vote can take longer.
 _USUAL_ELECTIONS: Final = 1.5
-# The first requests are in time if they arrive within this part of the longest election timeout: the shortest one.
-_IN_TIME_ELECTIONS: Final = 0.6
-_HANG_S: Final = 3 * SHORT_TIMEOUT_S  # a node may notice a timeout that late
+_IN_TIME_ELECTIONS: Final = 0.6  # the first requests must arrive within the shortest timeout
+
+# Times in seconds, in the order of the steps.
+_HEAD_START_S_MAX: Final = 0.03  # of the writes in flight, before the fault
 _BUSY_S: Final = 0.01  # until requests that were sent together have all arrived
 _CLOSE_S: Final = 0.1  # until the other nodes have seen the connections of a killed one close
 # By then, Redis and etcd have ended the requests that they hold, and the nodes have disconnected their silent peers.
 _LONG_FAULT_S: Final = max(limits.REDIS_COMMAND_S_MAX, limits.PEER_SILENCE_S_MAX) + 1
+_HANG_S: Final = 3 * SHORT_TIMEOUT_S  # of the disks; a node may notice a timeout that late
 
 
 async def fail_subset(cluster: ServingCluster, injection: Injection, probes: Probes, leader: str) -> Findings:
@@ -74,29 +78,36 @@ class _SubsetTrial:
         self._keys_level = "quorum" if injection.is_first and self._trial.fails_minority else "all"
 
     async def run(self) -> Findings:
+        # 1. Create the keys.
         findings = Findings(self._leader)
         if self._keys_level == "all":
             await self._probes.create_keys(self._leader, "all")
 
         async with self._tasks:
+            # 2. Fail the nodes.
             in_flight = await self._fail_amid_writes()
             settled_at_s = self._loop.time() + (self._settle_s if self._trial.failed and self._alive else 0.0)
             election = self._tasks.start(self._have_leader_in_time(), awaited=True)
-            if self._keys_level == "quorum":
+            if self._keys_level == "quorum":  # step 1 was left to the majority
                 await self._probes.create_keys(self._alive[0], "quorum")
 
+            # 3. Send requests at once.
             refusals = await self._send_first_requests()
             findings.is_late = self._is_late(in_flight.fault_began_s)
             mixed = await self._send_mixed_levels()
 
+            # 4. Send requests when the nodes have noticed the fault.
             await self._let_fault_last(settled_at_s)
             findings.judged = await self._send_later_requests([*refusals, mixed])
             # Only now, because the many requests above would be most of what a put waits for.
             findings.waits_s = await self._probes.time_puts(self._served_levels)
-
             if self._trial.has_quorum:
                 await in_flight.wait()  # the majority must finish the writes in flight without the failed nodes
+
+            # 5. Let the disks hang.
             await self._write_to_hanging_disks()
+
+            # 6. Restore the nodes, and check the writes that were in flight.
             await self._restore()
             await in_flight.wait()
             had_leader_in_time = await election
@@ -108,7 +119,7 @@ class _SubsetTrial:
             findings.wrong.append(f"a majority had a leader in the usual time, but of {describe(findings.in_flight)}")
         return findings
 
-    # -- the fault
+    # -- the fault (step 2)
 
     async def _fail_amid_writes(self) -> InFlightWrites:
         """Begin writes at the nodes that stay alive, and fail the others."""
@@ -132,7 +143,7 @@ class _SubsetTrial:
         await asyncio.sleep(_USUAL_ELECTIONS * self._injection.election_s_max)
         return self._cluster.have_leader(self._alive)
 
-    # -- right after the fault
+    # -- right after the fault (step 3)
 
     async def _send_first_requests(self) -> list[asyncio.Task[None]]:
         """Send the first requests, and wait until a live leader has them. Return the tasks that await the responses."""
@@ -164,7 +175,7 @@ class _SubsetTrial:
             return False
         return self._loop.time() > fault_began_s + _IN_TIME_ELECTIONS * self._injection.election_s_max
 
-    # -- once the nodes have noticed it
+    # -- once the nodes have noticed it (steps 4 and 5)
 
     def _affords_long_fault(self) -> bool:
         """Whether the fault lasts until the nodes have given up their peers. Only virtual time is that cheap."""
@@ -203,7 +214,7 @@ class _SubsetTrial:
         impatient = self._probes.plan(of_new_keys, self._served_levels, self._alive[-1:])
         await asyncio.gather(self._probes.send_impatiently(impatient), asyncio.sleep(_HANG_S))
 
-    # -- the end of the fault
+    # -- the end of the fault (step 6)
 
     async def _restore(self) -> None:
         """Restore the nodes. Their first reads at QUORUM ask for the last write, before they have caught up with it."""

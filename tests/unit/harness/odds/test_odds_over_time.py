@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 import pytest
 
+from kvjepsen.odds.evaluation import Evaluation, evaluate
 from kvjepsen.odds.health import Health
 from kvjepsen.odds.over_time import (
     FAILOVER_LOSS_S_MAX,
@@ -27,7 +28,6 @@ from kvjepsen.odds.plan import (
     is_available,
 )
 from kvjepsen.odds.tables import OVER_TIME_COLUMNS, over_time_rows
-from kvjepsen.odds.verdict import Evaluation, evaluate
 from kvjepsen.odds.write import CONNECTION_REFUSED, Attempt, WriteOutcome
 from kvstore import availability
 from kvstore.errors import LocalError
