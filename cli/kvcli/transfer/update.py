@@ -167,7 +167,10 @@ class Update:
         # A transaction may change a key only once.
         last_by_key = {item.key: item for item in self.items if item.key in self.differing}
         transaction = Transaction(list(last_by_key.values()), extra, compare, len(self._keys) - len(last_by_key))
-        if len(txn.body(compare, transaction.steps, ())) > limits.TXN_BODY_BYTES_MAX:
+
+        # The values alone are often too large, and then the body need not be encoded.
+        values_fit = sum(item.size for item in transaction.items) <= limits.TXN_BODY_BYTES_MAX
+        if not values_fit or len(txn.body(compare, transaction.steps, ())) > limits.TXN_BODY_BYTES_MAX:
             raise NotAtomic(TOO_LARGE)
         return transaction
 

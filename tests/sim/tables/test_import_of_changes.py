@@ -362,3 +362,13 @@ def test_before_the_upgrade_a_busy_key_does_not_stop_an_import_that_deletes(stor
     store.run(call.put("app/busy", "old"))
 
     assert (imported(store, {"quiet": "new"}, MIRROR).exit_code, store.values()) == (Exit.OK, {"app/quiet": b"new"})
+
+
+def test_values_that_exceed_a_transaction_are_not_encoded_as_one(store, monkeypatch):
+    monkeypatch.setattr(limits, "TXN_BODY_BYTES_MAX", 1_000)
+    monkeypatch.delattr(txn, "body")
+
+    done = imported(store, {"a": "x" * 600, "b": "x" * 600})
+
+    assert (done.exit_code, store.keys()) == (Exit.OK, ["a", "b"])
+    assert "not at one revision" in done.messages
