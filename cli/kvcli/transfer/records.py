@@ -36,7 +36,6 @@ FORMATS_HINT: Final = (
 )
 
 _SURE_CHARS: Final = 8  # shorter text without padding may be valid base64 by chance
-_json_text: Final = json.JSONEncoder(ensure_ascii=False).encode
 _NAMES_SHOWN_MAX: Final = 5
 _KINDS: Final = {list: "a list", dict: "an object", bool: "true or false", type(None): "null"}
 _TTL_MEMBERS: Final = ("ttl_ms", "ttl", "ttl_seconds", "expiration_ttl")
@@ -187,10 +186,17 @@ def encode_line(key: bytes, value: bytes, expires_at_ms: int | None = None) -> b
         text_item = item | {"value": text}
         if _is_encoded_text(text) or _is_encoded_text(item.get("key")):
             text_item["base64"] = False  # or an import would take it for a record of etcd or Consul
-        line = _json_text(text_item).encode() + b"\n"
+        line = _json_line(text_item)
         if len(line) <= limits.IMPORT_LINE_BYTES_MAX:
             return line
-    return _json_text(item | {"value_base64": base64.b64encode(value).decode()}).encode() + b"\n"
+    return _json_line(item | {"value_base64": base64.b64encode(value).decode()})
+
+
+def _json_line(item: dict[str, Any]) -> bytes:
+    """The text of `json.dumps` without `ensure_ascii`, in a third of its time."""
+    import msgspec  # a slow import, which `kv get` of one key does not need
+
+    return msgspec.json.format(msgspec.json.encode(item), indent=0) + b"\n"  # it adds the spaces after : and ,
 
 
 def decode_item(item: Any, form: str | None = None) -> tuple[bytes, bytes]:
