@@ -102,9 +102,9 @@ def throttle(topology: Topology, pairs: Sequence[Pair] | None, mbit_per_s: float
     _send_command(topology, "throttle", pairs, mbit=mbit_per_s)
 
 
-def heal(topology: Topology) -> None:
-    """End all link faults; stalled data is delivered. Raises NoProxies."""
-    _send_command(topology, "heal", None)
+def heal(topology: Topology, pairs: Sequence[Pair] | None = None) -> None:
+    """End the faults of the links `pairs` (None: of all links); stalled data is delivered. Raises NoProxies."""
+    _send_command(topology, "heal", pairs)
 
 
 def faulty_links(topology: Topology) -> list[dict[str, Any]]:

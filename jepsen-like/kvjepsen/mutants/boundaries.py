@@ -8,6 +8,7 @@ from unittest import mock
 from kvjepsen.mutants import Patch
 from kvstore.model.commands import Delete
 from kvstore.model.results import NOT_FOUND, OpResult
+from kvstore.node.hinted.hints import HintLog
 from kvstore.node.leases.leases import LeaseKeeper
 from kvstore.node.local.watches import Watch
 from kvstore.node.membership.members import Membership
@@ -49,6 +50,25 @@ def short_truncation_unrecorded() -> Patch:
         original(self, index)
 
     return mock.patch.object(Journal, "truncate", truncate)
+
+
+def current_term_as_last() -> Patch:
+    """Elections compare a node's current term in place of the term of its last entry."""
+    return mock.patch.object(Journal, "last_term_and_index", property(lambda self: (self.term, self.last_index)))
+
+
+def hints_settled_across_epochs() -> Patch:
+    """The handoff of writes at ONE from before a restart also drops the later ones with the same sequence numbers."""
+    original = HintLog.settle
+
+    def settle(self: HintLog, applied_index: int, durable_index: int) -> None:
+        count = len(self._pending)
+        original(self, applied_index, durable_index)
+        _, applied_sequence = self._state.machine.hint_progress(self._node)
+        while 0 < len(self._pending) < count and self._pending[0].sequence <= applied_sequence:
+            self._drop_hint(self._pending.popleft())
+
+    return mock.patch.object(HintLog, "settle", settle)
 
 
 def absent_delete_unmarked() -> Patch:

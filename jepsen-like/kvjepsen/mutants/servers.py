@@ -433,6 +433,8 @@ MUTANTS: Final[dict[str, tuple[Mutant, MutantSpec]]] = {
     "early-read": (boundaries.read_before_first_commit, MutantSpec(("register",), ("races",))),
     "late-keepalive": (boundaries.keepalive_overtakes_expiry, MutantSpec(("register",), ("races",))),
     "short-truncation": (boundaries.short_truncation_unrecorded, MutantSpec(("register",), ("idle-failover",))),
+    "current-term-as-last": (boundaries.current_term_as_last, MutantSpec(("register",), ("stale-candidate",))),
+    "epoch-ignored": (boundaries.hints_settled_across_epochs, MutantSpec(("register",), ("kill-isolated",))),
     "unmarked-delete": (boundaries.absent_delete_unmarked, MutantSpec(("register",), ("lag",))),
     "full-queue-skips": (boundaries.full_queue_skips, MutantSpec(("model",), ("kill",))),
     "two-leaders": (commit_without_followers, MutantSpec(("register", "set"), ("isolate-leader",))),

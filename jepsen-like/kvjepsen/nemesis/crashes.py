@@ -68,7 +68,6 @@ class _CrashAfterNewFile(Fault):
         injection.effects.append(f"{', '.join(frozen)} died just after a new {self.suffix} file")
 
         await writes.restart_cut_off(names)
-        await writes.check_healed()
 
 
 class CrashAfterSegment(_CrashAfterNewFile):
@@ -107,7 +106,6 @@ class KillIsolated(Fault):
                 await asyncio.sleep(context.rng.uniform(*self.duration_s))
                 await context.kill_at_once([target])
             await writes.restart_cut_off([target])
-        await writes.check_healed()
 
 
 class IdleFailover(Fault):
@@ -134,7 +132,6 @@ class IdleFailover(Fault):
             async with writes.writing():
                 await context.kill_at_once([target])
         await writes.restart_cut_off([target])
-        await writes.check_healed()
 
     async def _depose_with_one_entry(self, context: FaultContext, target: str, others: list[str]) -> None:
         key = f"{context.new_prefix()}key"

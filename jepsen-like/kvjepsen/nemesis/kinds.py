@@ -5,6 +5,7 @@ from typing import Final
 from kvjepsen.nemesis.clocks import ClockDrift, ClockJump, ClockSet, Reboot
 from kvjepsen.nemesis.crashes import CrashAfterSegment, CrashAfterSnapshot, IdleFailover, KillIsolated
 from kvjepsen.nemesis.disks import BitFlip, DiskFull, SlowStorage, SlowSync, TornTail, WrongDisk
+from kvjepsen.nemesis.elections import StaleCandidate
 from kvjepsen.nemesis.fault import Fault
 from kvjepsen.nemesis.guards import Guards
 from kvjepsen.nemesis.lag import CrashDuringInstallation, Lag
@@ -49,6 +50,7 @@ FAULTS: Final[dict[str, Fault]] = {
         KillStarting(),
         KillIsolated(),
         IdleFailover(),
+        StaleCandidate(),
         CrashAfterSegment(),
         CrashAfterSnapshot(),
         CrashDuringInstallation(),

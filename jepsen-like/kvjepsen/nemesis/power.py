@@ -74,7 +74,6 @@ class PowerLoss(Fault):
             await gather_all(self._images[name].cut_power() for name in targets)
         await writes.restart_cut_off(targets)
         injection.effects.append(f"{plural(len(targets), 'node')} restarted on synced data only")
-        await writes.check_healed()
 
 
 class _DiskImagePower:

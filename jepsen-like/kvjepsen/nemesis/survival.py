@@ -9,7 +9,7 @@ import itertools
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Final
 
 from kvjepsen.checking.probes import SURVIVAL, Outcome
@@ -74,9 +74,11 @@ class LastWrites:
     async def restart_cut_off(self, names: Sequence[str]) -> None:
         """Start these dead nodes without their links, so that no peer can make up for what a disk has lost.
 
-        At ONE, each must then show its own writes at ONE, and all writes at ALL. Raises NotReady.
+        At ONE, each must then show its own writes at ONE, and all writes at ALL. It then takes new writes at ONE,
+        while it still holds the older ones and while it hands those off. Ends with `check_healed`. Raises NotReady.
         """
         context = self._context
+        new_writes = LastWrites(context, names, ("one",))
 
         async def restart(name: str) -> None:
             await in_thread(context.cluster.start, name)
@@ -85,8 +87,12 @@ class LastWrites:
             async with context.client_of([name], _REQUEST_S_MAX, batching=True) as client:
                 await asyncio.gather(*(self._check(client, name, writer, "one") for writer in writers))
 
-        async with context.cut_off(names):
-            await gather_all(map(restart, names))
+        async with AsyncExitStack() as writers:
+            async with context.cut_off(names):
+                await gather_all(map(restart, names))
+                await writers.enter_async_context(new_writes.writing())
+            await in_thread(context.cluster.wait_ready, context.names, READY_S_MAX)
+        await gather_all((self.check_healed(), new_writes.check_healed()))
 
     async def check_healed(self) -> None:
         """Wait until all nodes are ready. A read at ALL must then show every write. Raises NotReady."""

@@ -35,6 +35,7 @@ DEFAULT_FAULTS: Final = (
     "kill-leader",
     "kill-isolated",
     "idle-failover",
+    "stale-candidate",
     "power",
     "crash-segment",
     "crash-snapshot",
