@@ -26,7 +26,7 @@ from kvjepsen.records import NEVER, History, Operation
 # `change`, `compacted` and `watched` for the histories of releases up to 0.20.0.
 _OTHER_FUNCTIONS: Final = frozenset({
     "acknowledge", "add", "append", "attach", "change", "compacted", "create", "enqueue", "grant", "increment", "keep",
-    "publish", "receive", "request", "revoke", "take", "transfer", "use", "watch", "watched",
+    "publish", "receive", "republish", "request", "revoke", "take", "transfer", "use", "watch", "watched",
 })  # fmt: skip
 
 

@@ -15,7 +15,7 @@ from kvjepsen.mutants.levels import LEVEL_MUTANTS
 from kvjepsen.mutants.reads import READ_MUTANTS
 from kvjepsen.mutants.rules import MUTANTS
 from kvjepsen.simulator.planning.generator import make_schedule
-from kvjepsen.simulator.planning.plan import CONSUME, DAMAGE, ROTATION, Schedule
+from kvjepsen.simulator.planning.plan import DAMAGE, ROTATION, Schedule
 from kvjepsen.simulator.running.campaigns import deferred_gc, map_in_processes
 from kvjepsen.simulator.running.run import run
 
@@ -43,10 +43,6 @@ class Search(NamedTuple):
     workload: str = ""
 
 
-def _has_consumers(plan: Schedule) -> bool:
-    return any(client[0].kind == CONSUME for client in plan.clients)
-
-
 def _with_fault(problem: str, kind: str, workload: str = "") -> Search:
     return Search(problem, lambda plan: plan.has_fault(kind), workload)
 
@@ -63,7 +59,7 @@ _SEARCHES: Final = {
     # These must be found by a check, and not by a node that crashes on the mutant itself.
     **dict.fromkeys(LEVEL_MUTANTS, Search(("Violation", "InvariantBroken", "NotRecovered"))),
     **dict.fromkeys(READ_MUTANTS, Search("InvariantBroken: R11", workload="probers")),
-    **dict.fromkeys(EVENT_MUTANTS, Search(may_find=_has_consumers)),
+    **dict.fromkeys(EVENT_MUTANTS, Search("Violation: the events' checker", lambda plan: plan.events, "events")),
     **dict.fromkeys(EXPIRY_MUTANTS, Search("Violation: expired", lambda plan: plan.expiry, "expiry")),
     **dict.fromkeys(
         ("stamps-ignored", "quorum-overtakes", "other-keys-overtake", "unmarked-delete"),
@@ -98,7 +94,7 @@ _SEARCHES: Final = {
 def _search(seeds: range, mutant: str) -> tuple[str, int | None, int]:
     """The mutant, the first of `seeds` that finds it, and the number of runs."""
     search = _SEARCHES.get(mutant, Search())
-    unneeded = {"redis", "expiry", "cache", "order", "probers", "guards"} - {search.workload}
+    unneeded = {"redis", "events", "expiry", "cache", "order", "probers", "guards"} - {search.workload}
     runs = 0
     for plan in filter(search.may_find, map(make_schedule, seeds)):
         if plan.has_random_requests and search.workload != "redis":

@@ -1,21 +1,22 @@
 """Event streams: clients publish numbers and consume them as a group, leaving some unacknowledged.
 
-If the run has a webhook receiver, some streams are delivered to it.
+If the run has a webhook receiver, some streams are delivered to it. The simulator runs this workload too, so it takes
+its time from the event loop.
 """
 
 import asyncio
 import random
-import time
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from kvjepsen.checking import events
 from kvjepsen.programs.receiver import Receiver
 from kvjepsen.records import FINAL, History
 from kvjepsen.workloads.workload import (
     FINAL_S_MAX,
+    READ_S_MAX,
     WRITE_S_MAX,
     Check,
     KeyPool,
@@ -29,11 +30,12 @@ from kvstore.client import AsyncClient, LevelName
 from kvstore.client.events import Event
 from kvstore.errors import GroupExists, KvError, LocalError
 
-_ACTIVE_KEYS: Final = 2
 _OPS_PER_STREAM: Final = 400
 _GROUP: Final = "workers"
-_PUBLISHED_SHARE: Final = 0.5
-_UNACKNOWLEDGED_SHARE: Final = 0.1
+_REPEATED_SHARE: Final = 0.25
+_UNACKNOWLEDGED_SHARE: Final = 0.2
+_LEVELS: Final[tuple[LevelName, ...]] = ("quorum", "quorum", "quorum", "all")
+_POLL_WAIT_S: Final = 0.2
 _IDLE_S: Final = 1.0
 _EVENTS_PER_POLL_MAX: Final = 5
 _DRAIN_S_MAX: Final = 60.0
@@ -47,18 +49,16 @@ _WEBHOOK_DELIVERY_S_MAX: Final = 120.0
 
 
 class Streams(Workload):
-    """A workload in which eight clients publish and consume events, using two streams at a time.
-
-    If the run has a webhook receiver, one more stream is delivered to it.
-    """
+    """Clients publish, consume and read the events of a few streams at a time."""
 
     name = "events"
     title = "publish events, consume them in a group, and deliver them by webhook"
+    active_streams: ClassVar[int] = 2
 
-    def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
+    def __init__(self, context: WorkloadContext, rate_hz: float, prefix: str = name) -> None:
         super().__init__(context, rate_hz)
-        self._key_pool = KeyPool(self.name, _ACTIVE_KEYS, _OPS_PER_STREAM)
-        self._webhook_pool = KeyPool(f"{self.name}/sent", slots=1, ops_per_key=_OPS_PER_WEBHOOK_STREAM)
+        self._key_pool = KeyPool(prefix, self.active_streams, _OPS_PER_STREAM)
+        self._webhook_pool = KeyPool(f"{prefix}/sent", slots=1, ops_per_key=_OPS_PER_WEBHOOK_STREAM)
         self._with_group: set[str] = set()  # the streams whose consumer group or webhook is known to exist
 
     def keys(self) -> Iterable[str]:
@@ -76,24 +76,39 @@ class Streams(Workload):
                 await self._publish(worker, key)
             return
 
-        key = self._key_pool.pick(rng)
-        if rng.random() < _PUBLISHED_SHARE:
-            await self._publish(worker, key)
-        elif await self._ensure_group(worker.client, key):
-            idle_s = _IDLE_S if rng.random() < 0.5 else None  # half of the polls also take over unacknowledged events
-            taken = await self._take(worker, key, idle_s, WRITE_S_MAX)
-            if taken and rng.random() >= _UNACKNOWLEDGED_SHARE:
-                await self._acknowledge(worker, key, taken, WRITE_S_MAX)
+        (operation,) = rng.choices((self._publish, self._consume, self._read), (50, 42, 8))
+        await operation(worker, self._key_pool.pick(rng))
 
     async def _publish(self, worker: Worker, key: str) -> None:
+        """Publish a new number. Some have an idempotency key, and are then published again at any node."""
         number = next(self._values)
-        fields = {"n": str(number)}
-        await worker.mutate(
-            "publish",
+        level = worker.rng.choice(_LEVELS)
+        name = f"{self.context.run_id}/{number}" if worker.rng.random() < _REPEATED_SHARE else None
+
+        async def publish(sender: Worker, f: str) -> None:
+            fields = {"n": str(number)}
+            send = partial(sender.client.publish, key, fields, level=level, idempotency_key=name, timeout_s=WRITE_S_MAX)
+            await sender.mutate(f, key, number, send, to_value=str, level=level)
+
+        await publish(worker, "publish")
+        if name is not None:
+            node = worker.rng.choice(list(self.context.nodes))
+            async with self.context.access.client([self.context.nodes[node]]) as client:
+                await publish(Worker(self.context, worker.name, node, client, worker.rng), "republish")
+
+    async def _consume(self, worker: Worker, key: str) -> None:
+        if await self._ensure_group(worker.client, key):
+            idle_s = worker.rng.choice((None, _IDLE_S))  # half of the polls also take over unacknowledged events
+            taken = await self._take(worker, key, idle_s, worker.rng.choice((0.0, _POLL_WAIT_S)), WRITE_S_MAX)
+            if taken and worker.rng.random() >= _UNACKNOWLEDGED_SHARE:
+                await self._acknowledge(worker, key, taken, WRITE_S_MAX)
+
+    async def _read(self, worker: Worker, key: str, level: LevelName = "quorum", timeout_s: float = READ_S_MAX) -> None:
+        await worker.query(
             key,
-            number,
-            send=lambda: worker.client.publish(key, fields, timeout_s=WRITE_S_MAX),
-            to_value=lambda event_id: event_id,
+            lambda: worker.client.events(key, after="0", limit=1_000, level=level, timeout_s=timeout_s),
+            lambda stored_events: [[event.id, int(event.fields["n"])] for event in stored_events],
+            level=level,
         )
 
     async def _ensure_webhook(self, client: AsyncClient, key: str, receiver: Receiver) -> bool:
@@ -121,7 +136,9 @@ class Streams(Workload):
                 self._with_group.add(key)
         return key in self._with_group
 
-    async def _take(self, worker: Worker, key: str, idle_s: float | None, timeout_s: float) -> list[str] | None:
+    async def _take(
+        self, worker: Worker, key: str, idle_s: float | None, wait_s: float, timeout_s: float
+    ) -> list[str] | None:
         """Consume events and return their ids, or None if the request did not succeed."""
         taken: list[str] = []
 
@@ -134,7 +151,7 @@ class Streams(Workload):
             key,
             value=None,
             send=lambda: worker.client.consume(
-                key, _GROUP, worker.name, limit=_EVENTS_PER_POLL_MAX, idle_s=idle_s, timeout_s=timeout_s
+                key, _GROUP, worker.name, limit=_EVENTS_PER_POLL_MAX, idle_s=idle_s, wait_s=wait_s, timeout_s=timeout_s
             ),
             to_value=to_value,
         )
@@ -147,9 +164,10 @@ class Streams(Workload):
 
     async def prepare_final_reads(self) -> None:
         """Drain all streams, wait for webhook delivery to finish, and record what the receiver got."""
+        now = asyncio.get_running_loop().time
         node = next(iter(self.context.nodes))
         undrained_keys = iter(self._key_pool.keys)  # shared by the tasks, so each stream is drained once
-        until = time.monotonic() + _DRAIN_S_MAX
+        until = now() + _DRAIN_S_MAX
         async with self.context.access.client([self.context.nodes[node]], timeout_s=FINAL_S_MAX) as client:
 
             async def drain_streams() -> None:
@@ -160,19 +178,20 @@ class Streams(Workload):
             await asyncio.gather(*(drain_streams() for _ in range(_CONCURRENT_DRAINS)))
 
             worker = Worker(self.context, FINAL, node, client, random.Random(0))
-            until = time.monotonic() + _WEBHOOK_DELIVERY_S_MAX
+            until = now() + _WEBHOOK_DELIVERY_S_MAX
             for key in self._webhook_keys:
                 has_webhook = key in self._with_group
-                while has_webhook and time.monotonic() < until and not await _is_delivered(client, key):
+                while has_webhook and now() < until and not await _is_delivered(client, key):
                     await asyncio.sleep(_IDLE_S / 4)
                 await worker.mutate("receive", key, value=None, send=partial(self._delivered, key), to_value=list)
 
     async def _consume_remaining_events(self, worker: Worker, key: str, until: float) -> None:
-        while time.monotonic() < until:
+        await self._publish(worker, key)  # consumers then also owe the earlier events of unknown outcome
+        while asyncio.get_running_loop().time() < until:
             if not await self._ensure_group(worker.client, key):
                 await asyncio.sleep(_IDLE_S)
                 continue
-            taken = await self._take(worker, key, idle_s=0.0, timeout_s=FINAL_S_MAX)
+            taken = await self._take(worker, key, idle_s=0.0, wait_s=0.0, timeout_s=FINAL_S_MAX)
             if taken is None:
                 continue  # the poll has failed
             if not taken:
@@ -185,12 +204,7 @@ class Streams(Workload):
         return [[event_id, int(fields["n"])] for event_id, fields in self.context.receiver.deliveries(f"/{key}")]
 
     async def final_read(self, worker: Worker, key: str, level: LevelName, min_revision: int | None) -> None:
-        await worker.query(
-            key,
-            lambda: worker.client.events(key, after="0", limit=1_000, level=level, timeout_s=FINAL_S_MAX),
-            lambda stored_events: [[event.id, int(event.fields["n"])] for event in stored_events],
-            level=level,
-        )
+        await self._read(worker, key, level, FINAL_S_MAX)
 
     @staticmethod
     def checks(history: History) -> list[Check]:

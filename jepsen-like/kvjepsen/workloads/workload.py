@@ -8,6 +8,7 @@ import asyncio
 import itertools
 import json
 import random
+import secrets
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
@@ -64,7 +65,8 @@ class WorkloadContext:
     """State shared by all workloads of a run.
 
     `redis` and `etcd` give the HOST:PORT of each node's listener, if any. `protocols` lists the protocols to use,
-    `access` has the clients' credentials, and `receiver` is the webhook receiver, if any.
+    `access` has the clients' credentials, and `receiver` is the webhook receiver, if any. `run_id` makes idempotency
+    keys differ from those of earlier runs on the same cluster.
     """
 
     def __init__(
@@ -78,6 +80,7 @@ class WorkloadContext:
         etcd: Mapping[str, str] | None = None,
         protocols: Sequence[str] = (HTTP,),
         access: Access = NO_CREDENTIALS,
+        run_id: str | None = None,
     ) -> None:
         self.recorder = recorder
         self.nodes = dict(nodes)
@@ -87,6 +90,7 @@ class WorkloadContext:
         self.access = access
         self.receiver: Receiver | None = None
         self.seed = seed
+        self.run_id = run_id or secrets.token_hex(8)
         self.stop = stop
         self.load_allowed = asyncio.Event()  # a fault may clear it for a moment
         self.load_allowed.set()

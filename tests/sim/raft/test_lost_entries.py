@@ -1,11 +1,10 @@
 """What the simulator's checks expect of a repeated request when an old copy of a data directory loses entries."""
 
 import asyncio
-
-import pytest
+import re
 
 from kvjepsen.mutants.rules import MUTANTS
-from kvjepsen.simulator.planning.plan import APPEND, PUT, Operation, PlannedFault, Schedule
+from kvjepsen.simulator.planning.plan import PUT, Operation, PlannedFault, Schedule
 from kvjepsen.simulator.running.run import Run
 from kvstore.testing.cluster import silence_logs
 
@@ -19,11 +18,11 @@ LOSING_ENTRIES = (
 REPETITION_DELAY_S = 4.0
 
 
-def repeated_write(kind: str, faults: tuple[PlannedFault, ...]) -> Run:
+def repeated_write(faults: tuple[PlannedFault, ...]) -> Run:
     """n1 acknowledges three writes. The last is repeated at n2, where it arrives after a new election."""
     silence_logs()
     write = Operation(
-        pause_s=1.0, kind=kind, key="k0", node="n1", level="quorum", condition=None, size=20, timeout_s=8.0
+        pause_s=1.0, kind=PUT, key="k0", node="n1", level="quorum", condition=None, size=20, timeout_s=8.0
     )
     writes = (write, write._replace(pause_s=4.0), write._replace(pause_s=0.1, repeat_at="n2"))
     schedule = Schedule(seed=1, tight=False, nodes=("n1", "n2", "n3"), spares=(), faults=faults, clients=(writes,))
@@ -39,9 +38,8 @@ def repeated_write(kind: str, faults: tuple[PlannedFault, ...]) -> Run:
     return simulation
 
 
-@pytest.mark.parametrize("kind", [APPEND, PUT])
-def test_repetition_may_be_applied_anew_if_the_first_attempt_was_lost(kind):
-    simulation = repeated_write(kind, LOSING_ENTRIES)
+def test_repetition_may_be_applied_anew_if_the_first_attempt_was_lost():
+    simulation = repeated_write(LOSING_ENTRIES)
     assert simulation.execute().problem is None
 
     (lost,) = simulation.cluster.invariants.lost
@@ -50,7 +48,18 @@ def test_repetition_may_be_applied_anew_if_the_first_attempt_was_lost(kind):
         assert sum(b"0.2.xxxx" in command for command, _, _ in entries) == 1
 
 
-@pytest.mark.parametrize(("kind", "mutant"), [(APPEND, "events-appended-twice"), (PUT, "keys-without-answers")])
-def test_repetition_with_another_result_is_a_violation_if_nothing_was_lost(kind, mutant):
-    with MUTANTS[mutant]():
-        assert "for a repetition of" in str(repeated_write(kind, LOSING_ENTRIES[:1]).execute().problem)
+def test_repetition_with_another_result_is_a_violation_if_nothing_was_lost():
+    with MUTANTS["keys-without-answers"]():
+        assert "for a repetition of" in str(repeated_write(LOSING_ENTRIES[:1]).execute().problem)
+
+
+def test_events_go_on_in_a_new_stream_after_the_loss():
+    schedule = Schedule(
+        1, tight=False, nodes=("n1", "n2", "n3"), spares=(), faults=LOSING_ENTRIES, clients=(), events=True
+    )
+    simulation = Run(schedule)
+    assert simulation.execute().problem is None
+
+    (lost,) = simulation.cluster.invariants.lost
+    assert any(b"events/0.0/" in command for command, _, _ in lost.entries)
+    assert any(re.search(rb"events/[1-9]", command) for command, _, _ in simulation.cluster.invariants.committed)

@@ -2,17 +2,7 @@
 
 from typing import NamedTuple
 
-from kvjepsen.simulator.planning.plan import (
-    APPEND,
-    CONSUME,
-    DELETE,
-    FOLLOWER,
-    LEADER,
-    SOURCE,
-    AimedFault,
-    Schedule,
-    Shape,
-)
+from kvjepsen.simulator.planning.plan import DELETE, FOLLOWER, LEADER, SOURCE, AimedFault, Schedule, Shape
 from kvstore.model.features import LEVEL
 from tests.support.harness.plans import FIVE, THREE, fault, get, lead, plan, put, request
 
@@ -166,17 +156,8 @@ _REPETITIONS = {
         ),
     ),
     "keys-without-answers": Case("for a repetition of|an idempotency key is", plan(put(1.2, "n1", repeat_at="n2"))),
-    "events-appended-twice": Case("for a repetition of", plan(request(APPEND, 1.2, "n1", repeat_at="n2"))),
-    # The second consumer's node dies while the disks sync the delivery.
-    "given-and-forgotten": Case(
-        "never delivered",
-        plan(
-            [request(APPEND, 1.1, "n1"), request(CONSUME, 0.0, "n1"), request(APPEND, 0.0, "n1")],
-            fault(1.9, 2.2, "slow-sync", *THREE, amount=150),
-            request(CONSUME, 2.0, "n2"),
-            fault(2.1, 2.5, "kill", "n2"),
-        ),
-    ),
+    "events-appended-twice": Case("another id|twice", plan(events=True)),
+    "given-and-forgotten": Case("never given|forgotten", plan(events=True)),
 }
 
 _NEW_LEADERS = [lead(2.0 + number, THREE[(number + 1) % 3]) for number in range(10)]

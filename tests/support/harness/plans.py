@@ -48,6 +48,6 @@ def problem_of(schedule, mutant=None):
 
 def first_problem(schedule, mutant=None):
     """Like `problem_of`, but a plan with a random workload gets more seeds: some draw no request that shows a bug."""
-    is_random = schedule.redis or schedule.expiry or schedule.order
+    is_random = schedule.redis or schedule.events or schedule.expiry or schedule.order
     problems = (problem_of(schedule._replace(seed=seed), mutant) for seed in range(30 if is_random else 1))
     return next(filter(None, problems), "")

@@ -1,11 +1,22 @@
 """The transport of the Python client, for requests to the HTTP servers of simulated nodes."""
 
 import asyncio
-from collections.abc import Iterator
+import random
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
+from typing import Any
+from urllib.parse import urlsplit
 
+from kvjepsen.run.access import Access
 from kvjepsen.simulator.environment.protocols import ProtocolHosts, read_head
+from kvstore.client import AsyncClient
+from kvstore.client.retry import Pacing
 from kvstore.client.transport import Broken, NotSent, Reply, Request, TimedOut
+
+
+def urls_of(nodes: Iterable[str]) -> dict[str, str]:
+    """The endpoint of each simulated node, by name."""
+    return {name: f"http://{name}:80" for name in nodes}
 
 
 @contextmanager
@@ -45,7 +56,7 @@ class _Stream:
 
 
 class SimTransport:
-    """Implements `kvstore.client.transport.Transport`, with a connection for each request. An endpoint is a node."""
+    """Implements `kvstore.client.transport.Transport`, with a connection for each request."""
 
     def __init__(self, hosts: ProtocolHosts) -> None:
         self._hosts = hosts
@@ -60,13 +71,14 @@ class SimTransport:
         return Reply(stream.status, stream.headers, body)
 
     async def open(self, endpoint: str, request: Request, *, begin_s: float, idle_s: float) -> _Stream:
+        node = urlsplit(endpoint).hostname or endpoint
         try:
-            reader, writer = self._hosts.open_streams(endpoint, "v1")
+            reader, writer = self._hosts.open_streams(node, "v1")
         except ConnectionRefusedError as error:
             raise NotSent from error
 
         body = request.body or b""
-        headers = {"Host": endpoint, "Content-Length": len(body), **request.headers}
+        headers = {"Host": node, "Content-Length": len(body), **request.headers}
         lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
         writer.write(f"{request.method} {request.path}?{request.query} HTTP/1.1\r\n{lines}\r\n".encode() + body)
         try:
@@ -79,3 +91,14 @@ class SimTransport:
 
     async def close(self) -> None:
         """There is no pool to close."""
+
+
+class SimAccess(Access):
+    """Gives a workload of real runs its clients of a simulated cluster. `rng` draws the pauses between retries."""
+
+    def __init__(self, hosts: ProtocolHosts, rng: random.Random) -> None:
+        self._transport = SimTransport(hosts)
+        self._pacing = Pacing(hosts.cluster.loop.time, uniform=rng.uniform)
+
+    def client(self, endpoints: Sequence[str], **options: Any) -> AsyncClient:
+        return super().client(endpoints, transport=self._transport, pacing=self._pacing, **options)

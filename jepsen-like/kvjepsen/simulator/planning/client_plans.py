@@ -4,12 +4,9 @@ import random
 from typing import Any
 
 from kvjepsen.simulator.planning.plan import (
-    APPEND,
     CLIENT_COUNT,
-    CONSUME,
     DELETE,
     FAULT_PHASE_S,
-    FOLLOW,
     GET,
     KEY_COUNT,
     PUT,
@@ -20,7 +17,7 @@ from kvjepsen.simulator.planning.plan import (
 
 
 def with_clients(plan: Schedule, operations: int) -> Schedule:
-    """Add clients that send `operations` requests each. Times to live, and a stream, each occur in a third of plans."""
+    """Add clients that send `operations` requests each. Times to live occur in a third of the plans."""
     rng = plan.random("clients")
     pace_s = FAULT_PHASE_S / operations
     has_large_values = rng.random() < 0.3
@@ -31,7 +28,6 @@ def with_clients(plan: Schedule, operations: int) -> Schedule:
     sessions = rng.randint(0, len(clients))
 
     clients = _with_ttls(plan.random("ttls"), clients)
-    clients += _draw_stream_clients(plan.random("events"), plan.nodes, pace_s, operations)
     return plan._replace(clients=clients, sessions=sessions)
 
 
@@ -80,32 +76,6 @@ def _draw_operation(rng: random.Random, nodes: tuple[str, ...], pace_s: float, h
         repeat_at=repeat_at,
         staleness_s=staleness_s,
     )
-
-
-def _draw_stream_clients(
-    rng: random.Random, nodes: tuple[str, ...], pace_s: float, operations: int
-) -> tuple[tuple[Operation, ...], ...]:
-    """Plans for producers and consumers of a stream; some deliveries are never acknowledged."""
-    if rng.random() > 0.35:
-        return ()
-
-    def draw_operation(kinds: tuple[str, ...]) -> Operation:
-        kind = rng.choice(kinds)
-        return Operation(
-            pause_s=round(rng.expovariate(1 / pace_s), 4),
-            kind=kind,
-            key="events",
-            node=rng.choice(nodes),
-            level=rng.choice(("quorum", "quorum", "all")) if kind == APPEND else "quorum",
-            condition="forgets" if kind == CONSUME and rng.random() < 0.3 else None,
-            size=rng.choice((20, 200)),
-            timeout_s=rng.choice((0.3, 1.0, 2.0)),
-            repeat_at=rng.choice((None, None, rng.choice(nodes))) if kind == APPEND else None,
-        )
-
-    producers = [(APPEND, APPEND, FOLLOW)] * rng.randint(1, 2)
-    consumers = [(CONSUME,)] * rng.randint(1, 2)
-    return tuple(tuple(draw_operation(kinds) for _ in range(operations // 2)) for kinds in (*producers, *consumers))
 
 
 def _with_ttls(rng: random.Random, clients: tuple[tuple[Operation, ...], ...]) -> tuple[tuple[Operation, ...], ...]:

@@ -30,7 +30,6 @@ from kvjepsen.simulator.planning.plan import (
     RECOVERED,
     RESTORED,
     ROTATION,
-    STREAM_OPERATIONS,
     PlannedFault,
     Schedule,
     Shape,
@@ -147,6 +146,7 @@ def _with_aimed_faults(plan: Schedule) -> Schedule:
 def _with_workloads(plan: Schedule, operations: int) -> Schedule:
     plan = with_clients(plan, operations)._replace(
         probers=True,
+        events=plan.random("events").random() < 0.35,
         cache=plan.random("cache").random() < 0.25,
         calm_from_s=max([FAULT_PHASE_S, *(fault.until_s for fault in plan.faults)]),
     )
@@ -161,7 +161,8 @@ def _with_random_requests(plan: Schedule) -> Schedule:
         return plan
 
     # Random requests may change any key, so no other client could check its results.
-    return plan._replace(redis=(rng.choice(RANDOM_REQUESTS),), clients=(), expiry=False, cache=False, order=False)
+    redis = (rng.choice(RANDOM_REQUESTS),)
+    return plan._replace(redis=redis, clients=(), events=False, expiry=False, cache=False, order=False)
 
 
 def _with_model(plan: Schedule) -> Schedule:
@@ -190,9 +191,8 @@ def _with_knobs(plan: Schedule) -> Schedule:
 
 def _tolerates_refusals(plan: Schedule) -> bool:
     """Whether a run may reach bounds. The checks of gray faults, streams and Redis need their requests to succeed."""
-    has_streams = any(operation.kind in STREAM_OPERATIONS for client in plan.clients for operation in client)
     has_redis_checks = plan.redis and not plan.has_random_requests
-    return not (has_streams or has_redis_checks or plan.has_gray_faults)
+    return not (plan.events or has_redis_checks or plan.has_gray_faults)
 
 
 def _with_storage(plan: Schedule) -> Schedule:

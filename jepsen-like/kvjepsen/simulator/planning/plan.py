@@ -24,11 +24,6 @@ PUT: Final = "put"
 DELETE: Final = "delete"
 GET: Final = "get"
 RANGE: Final = "range"
-APPEND: Final = "append"
-CONSUME: Final = "consume"
-FOLLOW: Final = "follow"
-STREAM_OPERATIONS: Final = (APPEND, CONSUME, FOLLOW)
-"""The operations on a stream (`kvjepsen.simulator.workloads.events`)."""
 
 # The values of `Shape.origin`.
 FOUNDED: Final = "founded"
@@ -103,7 +98,7 @@ class AimedFault(NamedTuple):
 class Operation(NamedTuple):
     """One planned client request, sent `pause_s` seconds after the client's previous one.
 
-    - `condition`: the kind of precondition of a write, or a variant of a stream operation.
+    - `condition`: the kind of precondition of a write.
     - `size`: the bytes to which a written value is padded.
     - `repeat_at`: a node that gets the same request again under the same idempotency key, whatever the outcome.
     - `staleness_s`: the staleness bound of a read at level ONE.
@@ -173,6 +168,7 @@ class Schedule(NamedTuple):
     - `exclusions`: for each check or workload that this plan has to leave out, the excuse.
     - `calm_from_s`: when all faults have ended, and the clients hurry through their remaining operations.
     - `small_disks`: disks that stay small until the end. Such a plan has no other faults or clients.
+    - `events`: also publish and consume a stream (`kvjepsen.simulator.workloads.events`).
     - `model`: also send random requests that a model judges exactly (`kvjepsen.simulator.workloads.model`).
     """
 
@@ -196,6 +192,7 @@ class Schedule(NamedTuple):
     hardware: Hardware | None = None
     probers: bool = False
     small_disks: SmallDisks | None = None
+    events: bool = False
     model: bool = False
     guards: tuple[str, ...] = ()
 
@@ -252,6 +249,7 @@ class Schedule(NamedTuple):
             f"Redis clients ({', '.join(self.redis)})": bool(self.redis),
             "a cache": self.cache,
             "clients that mix levels": self.order,
+            "a stream": self.events,
             "a model": self.model,
         }
         operations = sum(len(client) for client in self.clients)

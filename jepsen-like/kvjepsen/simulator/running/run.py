@@ -42,7 +42,6 @@ from kvjepsen.simulator.planning.plan import HEAL_S_MAX, PUT, Operation, Schedul
 from kvjepsen.simulator.redis.linearizable import outlives_run
 from kvjepsen.simulator.workloads.base import FinalLog
 from kvjepsen.simulator.workloads.clients import Clients
-from kvjepsen.simulator.workloads.events import StreamCall
 from kvjepsen.simulator.workloads.kinds import create_workloads
 from kvstore import limits
 from kvstore.errors import KvError
@@ -192,7 +191,7 @@ class Run:
         if self._trace is not None:
             self._trace(f"{self.cluster.time.now:10.6f}   {source} > {target} {len(data)} bytes {short_hash(data)}")
 
-    def _trace_operation(self, operation: RecordedOperation | StreamCall) -> None:
+    def _trace_operation(self, operation: RecordedOperation) -> None:
         if self._trace is not None:
             self._trace_line(f"{self.cluster.time.now:10.6f} {operation}")
         else:
@@ -347,7 +346,8 @@ class Run:
     def _on_log_loss(self, lost: LostEntries) -> None:
         """Check the responses so far against the log as it was, and then tell the history what has survived."""
         self._trace_line(f"{self.cluster.time.now:10.6f} entries from {lost.start} on are lost: {len(lost.entries)}")
-        self.clients.events.on_log_loss()
+        for workload in self.workloads:
+            workload.on_log_loss()
         Excuse.ROLLBACK.use()
         surviving = self.cluster.invariants.committed
         self._check_responses([*surviving, *lost.entries])

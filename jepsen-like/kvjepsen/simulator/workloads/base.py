@@ -4,6 +4,9 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 
+from kvjepsen.checking.verdict import Result
+from kvjepsen.records import History
+from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.invariants.log import LogInvariants
 from kvjepsen.simulator.invariants.replay import CommittedLog
 
@@ -31,6 +34,9 @@ class SimWorkload:
     async def run(self) -> None:
         """Send requests while faults are injected. The run waits for this before it heals everything."""
 
+    def on_log_loss(self) -> None:
+        """The cluster has lost committed entries. Only a copy of a disk does that, at any time of the run."""
+
     async def on_healed(self) -> None:
         """End the background tasks. All faults have healed, but members may still change."""
 
@@ -49,3 +55,11 @@ class SimWorkload:
     def counts(self) -> Mapping[str, int]:
         """Its share of `Result.counts`. This is called even if the run has failed."""
         return {}
+
+
+def raise_first_finding(checker: str, result: Result, history: History) -> None:
+    """Raises Violation if a checker of real runs has found something in `history`."""
+    if result.findings:
+        kind, problem, lines = result.findings[0]
+        requests = [f"{op.f} {op.value} at {op.node}" for op in history.operations if op.i in lines]
+        raise Violation(f"{checker} objects ({kind}): {problem:.1500}: {'; '.join(requests):.1500}")

@@ -10,9 +10,8 @@ from typing import Any, Final
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks.history import History, RecordedOperation, Violation
-from kvjepsen.simulator.planning.plan import DELETE, GET, KEY_COUNT, PUT, STREAM_OPERATIONS, Operation, Schedule
+from kvjepsen.simulator.planning.plan import DELETE, GET, KEY_COUNT, PUT, Operation, Schedule
 from kvjepsen.simulator.workloads.base import SimWorkload
-from kvjepsen.simulator.workloads.events import StreamCall, StreamWorkload
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, MembersUnreachable
 from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, IdempotencyToken
 from kvstore.model.primitives import Level
@@ -53,7 +52,7 @@ class Clients(SimWorkload):
         history: History,
         schedule: Schedule,
         voters: Callable[[], tuple[str, ...]],
-        on_complete: Callable[[RecordedOperation | StreamCall], None],
+        on_complete: Callable[[RecordedOperation], None],
         on_write_at_all: Callable[[RecordedOperation], None],
     ) -> None:
         self._cluster = cluster
@@ -62,7 +61,6 @@ class Clients(SimWorkload):
         self._voters = voters
         self._on_complete = on_complete
         self._on_write_at_all = on_write_at_all
-        self.events = StreamWorkload(cluster, schedule.nodes)
         self._known_revisions: dict[bytes, int] = {}  # each key's last seen revision, for conditional writes
 
     async def run(self) -> None:
@@ -74,10 +72,9 @@ class Clients(SimWorkload):
     async def finish(self, voters: tuple[str, ...]) -> None:
         await self.query_receipts(voters)
         await self.read_final_values(voters[0])
-        await self.events.drain(voters)
 
     def counts(self) -> Mapping[str, int]:
-        return {**self.history.counts(), "events": self.events.acknowledged}
+        return self.history.counts()
 
     async def _run_client(self, number: int, operations: tuple[Operation, ...]) -> None:
         session: _Session | None = None
@@ -88,11 +85,6 @@ class Clients(SimWorkload):
             await asyncio.sleep(pause_s)
 
             value = f"{number}.{position}.".encode().ljust(operation.size, b"x")  # unique in the run
-            if operation.kind in STREAM_OPERATIONS:
-                call = await self.events.operate(operation, value, consumer=b"%d" % number)
-                self._on_complete(call)
-                continue
-
             uses_session = number < self._plan.sessions
             if uses_session and session is None:
                 session = await self._open_session(operation.node)

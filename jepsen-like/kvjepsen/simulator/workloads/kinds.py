@@ -20,6 +20,7 @@ from kvjepsen.simulator.redis.run import RedisRun
 from kvjepsen.simulator.workloads.base import FinalLog, SimWorkload
 from kvjepsen.simulator.workloads.cache import CacheWorkload
 from kvjepsen.simulator.workloads.clients import Clients
+from kvjepsen.simulator.workloads.events import EventsWorkload
 from kvjepsen.simulator.workloads.eviction import EvictionWorkload
 from kvjepsen.simulator.workloads.expiry import ExpiryWorkload
 from kvjepsen.simulator.workloads.liveness import LivenessChecks
@@ -49,10 +50,12 @@ def create_workloads(
         yield _AgingEvent(cluster, plan, faults)
     if plan.expiry:
         yield ExpiryWorkload(cluster, plan)
-    hosts = ProtocolHosts(cluster) if plan.model else None
-    if hosts is not None:
-        yield ModelWorkload(hosts, plan)  # before the Redis run, which checks that all clients have left
-    yield _CheckedRedisRun(cluster, plan.redis, hosts)
+    hosts = ProtocolHosts(cluster) if plan.model or plan.events else None
+    if hosts is not None and plan.events:
+        yield EventsWorkload(hosts, plan)
+    if hosts is not None and plan.model:
+        yield ModelWorkload(hosts, plan)
+    yield _CheckedRedisRun(cluster, plan.redis, hosts)  # after those two, because it checks that all clients have left
     yield StorageRun(cluster, plan)
     if plan.shape.origin != FOUNDED:
         yield EarlierCluster(cluster, plan)

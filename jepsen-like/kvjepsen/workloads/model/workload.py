@@ -3,7 +3,6 @@
 import asyncio
 import math
 import random
-import secrets
 import time
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
@@ -83,7 +82,7 @@ class Model(Workload):
             self._transport, self._nodes, context.recorder, context.new_process, time.monotonic_ns, context.counts
         )
         generator = Generator(f"{self.name}/", _SIZES, self._rng)
-        self._clients = Clients(environment, generator, self._rng, run_id=f"{self.name}-{secrets.token_hex(8)}")
+        self._clients = Clients(environment, generator, self._rng, run_id=f"{self.name}-{context.run_id}")
         self._by_worker: dict[str, Client] = {}
         self._followers: list[Follower] = []
 

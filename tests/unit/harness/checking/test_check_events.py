@@ -1,5 +1,7 @@
 """The events checker: no event is lost, reordered, or redelivered after its acknowledgement."""
 
+from dataclasses import replace
+
 import pytest
 
 from kvjepsen.checking import events
@@ -10,6 +12,7 @@ from tests.support.harness.histories import history, op
 FIRST_PUBLISH = op("publish", 1, (0, 1), shown="5-0")
 SECOND_PUBLISH = op("publish", 2, (2, 3), shown="5-1")
 UNANSWERED_PUBLISH = op("publish", 2, (2, None))
+PUBLISH_BELOW_ITS_LEVEL = replace(FIRST_PUBLISH, shown=1, error="level_not_met")
 REFUSED_ACKNOWLEDGEMENT = op("acknowledge", ["5-0"], (12, 13), fail="overloaded")
 
 
@@ -20,6 +23,14 @@ def take_op(began: int, *shown: tuple[str, int, int], client: str = "a") -> Oper
 
 def read(*shown: tuple[str, int]) -> Operation:
     return op("read", None, (90, 91), shown=[list(each) for each in shown], client=FINAL, level="quorum")
+
+
+def early_read(began: int, *shown: tuple[str, int]) -> Operation:
+    return op("read", None, (began, began + 1), shown=[list(each) for each in shown], level="quorum")
+
+
+def republish(number: int, event_id: str) -> Operation:
+    return op("republish", number, (6, 7), shown=event_id)
 
 
 def acknowledge(began: int, *ids: str) -> Operation:
@@ -57,6 +68,33 @@ def test_redelivery_before_acknowledgement_is_valid() -> None:
     ("kind", "operations"),
     [
         pytest.param("lost", (FIRST_PUBLISH, SECOND_PUBLISH, read(("5-0", 1))), id="missing from the read"),
+        pytest.param("lost", (FIRST_PUBLISH, early_read(2)), id="stale read"),
+        pytest.param("lost", (UNANSWERED_PUBLISH, early_read(4, ("5-1", 2)), early_read(6)), id="read goes back"),
+        pytest.param(
+            "lost",
+            (op("publish", 1, (0, 9), shown="5-0"), UNANSWERED_PUBLISH, early_read(4, ("5-1", 2))),
+            id="read has a gap",
+        ),
+        pytest.param("lost", (UNANSWERED_PUBLISH, republish(2, "5-1"), read()), id="confirmed by its repetition"),
+        pytest.param("lost", (PUBLISH_BELOW_ITS_LEVEL, read()), id="committed without an id"),
+        pytest.param("another id", (FIRST_PUBLISH, republish(1, "5-1")), id="repetition gets a new id"),
+        pytest.param(
+            "given twice",
+            (FIRST_PUBLISH, op("take", None, (9, 12), shown=[["5-0", 1, 1]]), take_op(10, ("5-0", 1, 1))),
+            id="new to concurrent polls",
+        ),
+        pytest.param(
+            "never given",
+            (
+                op("publish", 1, (0, None)),
+                SECOND_PUBLISH,
+                take_op(10, ("5-1", 2, 1)),
+                acknowledge(12, "5-1"),
+                take_op(80, client=FINAL),
+                READ_OF_BOTH_EVENTS,
+            ),
+            id="unanswered publish is stored and never taken",
+        ),
         pytest.param("unexpected", (FIRST_PUBLISH, READ_OF_BOTH_EVENTS), id="never published"),
         pytest.param(
             "unexpected",
@@ -151,6 +189,15 @@ def test_event_that_is_stored_twice_is_reported() -> None:
         pytest.param(
             (UNANSWERED_PUBLISH, op("publish", 3, (8, 9), shown="5-9"), read(("5-9", 3), ("5-10", 2))),
             id="publish arrives late",
+        ),
+        pytest.param((op("publish", 1, (0, 9), shown="5-0"), early_read(4)), id="read during a publish"),
+        pytest.param((PUBLISH_BELOW_ITS_LEVEL, read(("5-0", 1))), id="committed without an id"),
+        pytest.param(
+            (op("publish", 1, (0, 1), fail="overloaded"), republish(1, "5-0"), read(("5-0", 1))),
+            id="only the repetition succeeds",
+        ),
+        pytest.param(
+            (UNANSWERED_PUBLISH, take_op(80, client=FINAL), read(("5-1", 2))), id="publish arrives after the last poll"
         ),
         pytest.param((FIRST_PUBLISH, take_op(10)), id="empty take before the final phase"),
         pytest.param(
