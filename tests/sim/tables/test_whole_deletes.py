@@ -7,8 +7,9 @@ from unittest.mock import call
 import pytest
 
 from kvstore.client import Delete, KeyPart, txn
-from kvstore.errors import NotFound, WrongType
+from kvstore.errors import IdempotencyConflict, NotFound, WrongType
 from kvstore.model.dumps import StreamEvent
+from kvstore.model.features import LEVEL
 from tests.support.servers.etcd_server import b64
 from tests.support.servers.simulated_site import Site
 from tests.support.store.failover import new_cluster
@@ -79,6 +80,30 @@ def test_strings_only_leaves_other_types(row, feature_level):
     with with_keys(TableStore(feature_level=feature_level)) as store:
         store.run(row)
         assert store.keys() == ["h/hash", "s/stream", "s/string"]
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        call.delete_range(prefix="h/", strings_only=True, idempotency_key="once"),
+        call.txn(then=txn.DeleteRange(prefix="h/", strings_only=True), idempotency_key="once"),
+    ],
+    ids=row_id,
+)
+def test_strings_only_is_retried_across_the_rise_of_the_feature_level(row):
+    other_request = call.delete_range(prefix="s/", strings_only=True, idempotency_key="once")
+    with with_keys(TableStore(feature_level=15)) as store:
+        first = store.run(row)
+        store.run(call.put("h/later", "v"))
+        store.cluster.kill(store.leader)
+        store.cluster.feature_levels_max.clear()
+        store.cluster.start(store.leader)
+        store.cluster.run_for(5)
+        assert store.cluster.node(store.leader).machine.feature_level == LEVEL
+
+        assert store.run(row) == first
+        assert store.keys() == ["h/hash", "h/later", "s/stream", "s/string"]
+        assert isinstance(store.run(other_request), IdempotencyConflict)
 
 
 @pytest.mark.parametrize("level", ["one", "quorum"])
