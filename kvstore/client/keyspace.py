@@ -74,7 +74,7 @@ class KeyspaceCalls(Calls):
         `skip_protected` leaves out those that FLUSHDB spares. `revision` lists the strings of a past revision. All
         strings are of one revision, except at level one or with `skip_protected`.
 
-        Raises Compacted if the history ends between two pages. If the loop is slow or writes much, take `list()` first.
+        Raises Compacted if the history ends between two pages, and strings that it has yet to list have changed.
         """
         level = self._level_or_default(level)
         options = [("level", level), ("skip_protected", "true" if skip_protected else None), ("revision", revision)]
@@ -110,8 +110,7 @@ class KeyspaceCalls(Calls):
         """The contents of the keys of all types in a range, in order. All strings are of one revision, except at
         level one. Each other key is of one moment, also if it is large and comes in several parts.
 
-        Raises Compacted if the history ends between two pages, or if the node fails in the middle of a key that is
-        being changed.
+        Raises Compacted as `list_keys` does, or if the node fails in the middle of a key that is being changed.
         """
         level = self._level_or_default(level)
         async for page in self._read_pages("/v1/dump", [*_range(prefix, key, start, end), ("level", level)], timeout_s):

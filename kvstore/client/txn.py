@@ -74,6 +74,7 @@ class Unchanged(NamedTuple):
     keys: Sequence[bytes]
     prefix: bytes | None
     patterns: Sequence[bytes]
+    except_keys: Sequence[bytes]
 
     def __bool__(self) -> bool:
         raise TypeError(_NOT_A_BOOL)
@@ -83,7 +84,7 @@ class Unchanged(NamedTuple):
         document: dict[str, Any] = {"since": self.since}
         if self.prefix is not None:
             document |= text_json("prefix", self.prefix)
-        for name, items in (("keys", self.keys), ("patterns", self.patterns)):
+        for name, items in (("keys", self.keys), ("patterns", self.patterns), ("except_keys", self.except_keys)):
             for item in items:
                 ((member, text),) = text_json(name, item).items()
                 document.setdefault(member, []).append(text)
@@ -154,18 +155,28 @@ def exists(key: Data) -> Comparison:
 
 
 def unchanged(
-    since: int, keys: Iterable[Data] = (), prefix: Data | None = None, patterns: Iterable[Data] = ()
+    since: int,
+    keys: Iterable[Data] = (),
+    prefix: Data | None = None,
+    patterns: Iterable[Data] = (),
+    except_keys: Iterable[Data] = (),
 ) -> Unchanged:
     """None of `keys`, and no string with `prefix`, was created, changed or deleted after the revision `since`.
 
-    Under the prefix, locks do not count. With `patterns` such as `*.yaml`, only keys whose rest matches one do.
-    A transaction takes one such condition, and a nested one takes none.
+    Under the prefix, locks and the `except_keys` do not count. With `patterns` such as `*.yaml`, only keys whose rest
+    matches one do. A transaction takes one such condition, and a nested one takes none.
     """
     if since is None:
         raise TypeError("'since' must be a revision, not None")
     revision_number("since", since)
     prefix = None if prefix is None else as_bytes("prefix", prefix)
-    return Unchanged(since, _all_bytes("keys", keys), prefix, _all_bytes("patterns", patterns))
+    return Unchanged(
+        since,
+        _all_bytes("keys", keys),
+        prefix,
+        _all_bytes("patterns", patterns),
+        _all_bytes("except_keys", except_keys),
+    )
 
 
 def _all_bytes(name: str, items: Iterable[Data]) -> list[bytes]:

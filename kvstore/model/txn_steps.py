@@ -14,6 +14,7 @@ class Unchanged(Fields, frozen=True):
     keys: tuple[bytes, ...]
     prefix: bytes | None
     patterns: tuple[bytes, ...]
+    except_keys: tuple[bytes, ...]
 
 
 class Comparison(Fields, frozen=True):

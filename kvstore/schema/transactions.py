@@ -48,7 +48,8 @@ class CompareBody(Keyed, forbid_unknown_fields=True):
 
 class UnchangedBody(msgspec.Struct, forbid_unknown_fields=True):
     """A comparison: none of `keys`, and no string with `prefix`, was created, changed or deleted after the revision
-    `since`. Under the prefix, locks do not count, nor do keys whose rest matches none of the `patterns`, if any.
+    `since`. Under the prefix, locks and the `except_keys` do not count, nor do keys whose rest matches none of the
+    `patterns`, if any.
     """
 
     since: Annotated[int, Meta(ge=0, le=limits.REVISION_MAX)]
@@ -58,14 +59,17 @@ class UnchangedBody(msgspec.Struct, forbid_unknown_fields=True):
     prefix_base64: Base64Text = UNSET
     patterns: Annotated[list[PlainText], Meta(max_length=limits.UNCHANGED_PATTERNS_BYTES_MAX)] = []
     patterns_base64: Annotated[list[Base64Text], Meta(max_length=limits.UNCHANGED_PATTERNS_BYTES_MAX)] = []
+    except_keys: Annotated[list[PlainText], Meta(max_length=limits.UNCHANGED_KEYS_MAX)] = []
+    except_keys_base64: Annotated[list[Base64Text], Meta(max_length=limits.UNCHANGED_KEYS_MAX)] = []
 
-    def operands(self) -> tuple[int, list[bytes], bytes | None, list[bytes]]:
-        """The revision, the keys, the prefix and the patterns. Raises BadRequest."""
+    def operands(self) -> tuple[int, list[bytes], bytes | None, list[bytes], list[bytes]]:
+        """The revision, the keys, the prefix, the patterns and the excepted keys. Raises BadRequest."""
         return (
             self.since,
             _all_bytes("keys", self.keys, self.keys_base64),
             optional_bytes("prefix", self.prefix, self.prefix_base64),
             _all_bytes("patterns", self.patterns, self.patterns_base64),
+            _all_bytes("except_keys", self.except_keys, self.except_keys_base64),
         )
 
 

@@ -45,7 +45,7 @@ class PastOverrides(dict[bytes, Record | None]):
 
     There may be half a million such keys, too many to scan in a range read. So two sorted lists are kept as well:
     `created` has the keys that exist only now, and `removed` the keys that existed only then. `expiries` has the log
-    time at which an old record would have expired, if it had a deadline.
+    time at which an old record would have expired, if it had a deadline or has lost its lease (H7 of `history`).
     """
 
     __slots__ = ("created", "expiries", "removed")
@@ -61,6 +61,8 @@ class PastOverrides(dict[bytes, Record | None]):
             self[key] = None if before is None else record_of(before)
             if expires_ms:
                 self.expiries[key] = expires_ms
+        elif expires_ms and key not in self.expiries and (then := self[key]) is not None and then.lease:
+            self.expiries[key] = expires_ms  # the earlier changes have kept its lease
 
         exists_now = after is not None
         if exists_now == (before is not None):

@@ -214,7 +214,7 @@ def stored(store):
     for key in [*KEYS, COUNTER]:
         name = key.encode()
         if (record := machine.get(name)) is not None:
-            ttl_ms = machine.lease_remaining_ms(record.lease) if record.lease else machine.remaining_ms(name)
+            ttl_ms = machine.leases.remaining_ms(record.lease) if record.lease else machine.remaining_ms(name)
             model.strings[key] = String(record.value.decode(), hours(ttl_ms and ttl_ms / 1_000), record.mod_revision)
         if machine.collections.get(name) is not None:
             model.hashes.add(key)

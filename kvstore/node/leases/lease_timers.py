@@ -132,7 +132,7 @@ class LeaseTimers:
         """
         machine = self._state.machine
         least_ms = min(machine.leases.ttl_ms(lease) or 0, limits.LONG_LEASE_MS)
-        checkpoint_ms = machine.lease_remaining_ms(lease, self._clock_ms()) or 0
+        checkpoint_ms = machine.leases.remaining_ms(lease, self._clock_ms()) or 0
         return max(checkpoint_ms, least_ms) / 1000
 
     def _start_timers(self, leases: Iterable[int]) -> None:

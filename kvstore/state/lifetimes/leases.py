@@ -62,6 +62,19 @@ class Leases:
         """The time to live of `lease`; None if there is no such lease."""
         return self._ttls.get(lease)
 
+    def remaining_ms(self, lease: int, now_ms: int | None = None) -> int | None:
+        """The remaining time of `lease` according to the replicated state; None if there is no such lease.
+
+        For a lease without a stored deadline, this is its whole time to live. `now_ms` is a reading of the expiry
+        clock, by default that of the last log entry.
+        """
+        ttl_ms = self.ttl_ms(lease)
+        if ttl_ms is not None and ttl_ms <= limits.LONG_LEASE_MS:
+            return min(ttl_ms, self._deadlines.lease_remaining_ms_max(lease, now_ms))  # a new leader restarts its time
+
+        remaining_ms = self._deadlines.lease_remaining_ms(lease, now_ms)
+        return ttl_ms if remaining_ms is None else remaining_ms
+
     def owner(self, lease: int) -> str | None:
         """The user to whom `lease` was granted, if that is recorded (L6)."""
         return self._owners.get(lease)

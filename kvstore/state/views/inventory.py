@@ -99,7 +99,7 @@ def ttl_ms_at(machine: Machine, position: Position, lease: int, now_ms: int | No
     """
     name, table = position
     if lease:
-        ttl_ms = machine.lease_remaining_ms(lease, now_ms)
+        ttl_ms = machine.leases.remaining_ms(lease, now_ms)
     else:
         ttl_ms = machine.remaining_ms(name, now_ms, stream=table == STREAM)
     return None if ttl_ms is None else max(ttl_ms, 1)
@@ -119,14 +119,14 @@ def past_string_info(machine: Machine, past: PastOverrides, name: bytes, now_ms:
     record = past.get(name) or machine.get(name)
     assert record is not None
 
-    ttl_ms = past_remaining_ms(machine, past, name, now_ms)
+    ttl_ms = None if record.lease else past_remaining_ms(machine, past, name, now_ms)
     length = len(record.value)
     size = KEY_OVERHEAD_BYTES + len(name) + length
     return KeyInfo(name, "string", length, size, None if ttl_ms is None else max(ttl_ms, 1), record.lease)
 
 
 def past_remaining_ms(machine: Machine, past: PastOverrides, name: bytes, now_ms: int) -> int | None:
-    """What remains of the deadline that a string had at the revision of `past`; None if it had none."""
+    """What remains of the time that a string had at the revision of `past`; None if the history has none."""
     if name not in past:
         return machine.remaining_ms(name, now_ms)
     if name not in past.expiries:

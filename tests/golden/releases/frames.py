@@ -178,7 +178,7 @@ if features.LEVEL >= 15:
     OPERATIONS += (log.ConfirmOffset(1_700_000_000_000), log.ConfirmOffset(-1))
     OPERATIONS += typed((log.OP_LARGE_TXN, *TXN[1:], (41, 15, 6)))
 if features.LEVEL >= 16:
-    UNCHANGED = (7, b"", 0, (17, (b"k", b"l"), b"app/", (b"*.yaml",)))
+    UNCHANGED = (7, b"", 0, (17, (b"k", b"l"), b"app/", (b"*.yaml",), (b"app/busy",)))
     OPERATIONS += typed((log.OP_TXN, (UNCHANGED,), ((39, b"k", b"v", 0, 90_500),), ()))
     OPERATIONS += typed((log.OP_TXN, (), ((40, b"k"), (41, b"r", b"s")), ((41, b"x", None),)))
 

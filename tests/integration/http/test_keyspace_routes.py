@@ -7,15 +7,16 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import pytest
 
 from kvstore import limits
-from kvstore.client import AsyncClient, KeyPart
+from kvstore.client import AsyncClient, KeyPart, txn
 from kvstore.client._calls.base import JSON, query
 from kvstore.client.transport import Request
 from kvstore.errors import BadRequest, Compacted, KeyTooLong, TooLarge
-from kvstore.model import steps
+from kvstore.model import commands, steps
 from kvstore.model.dumps import StreamConsumer, StreamEvent
 from kvstore.model.features import LEVEL, PINNED_KEY_PAGES
 from tests.support.servers.memory_store import MemoryStore
 from tests.support.store.keyspace import contents, fill, new_store, run, serving
+from tests.support.store.machines import load
 
 ELEMENTS = [b"%d" % number for number in range(25)]
 EVENT = StreamEvent("1-1", ((b"f", b"v"),))
@@ -284,6 +285,7 @@ async def test_later_pages_keep_times_to_live(store: MemoryStore, client: AsyncC
         b"granted": 10,
         b"lasting": None,
         b"own": 10,
+        b"recreated": 10,
         b"refreshed": 20,
         b"unchanged": 10,
     }
@@ -292,6 +294,90 @@ async def test_later_pages_keep_times_to_live(store: MemoryStore, client: AsyncC
     else:
         assert {info.length for info in rest} == {len("old")}
         assert [info.key for info in rest if info.own_lease] == [b"own", b"refreshed"]
+
+
+# What a client may do to the key `k`, so that the key loses its lease.
+LEASE_LOSSES = {
+    "moved": [[txn.Delete("k"), txn.Put("new", "old", ttl=600)]],
+    "deleted": [txn.Delete("k")],
+    "deleted with its range": [txn.DeleteRange(prefix="k")],
+    "overwritten": [txn.Put("k", "newer")],
+    "overwritten with a deadline": [txn.Put("k", "newer", ttl=6_000)],
+    "updated, and then deleted": [txn.Put("k", "newer", keep_lease=True), txn.Delete("k")],
+}
+
+
+@pytest.mark.parametrize("name", LEASE_LOSSES)
+async def test_a_string_keeps_its_time_to_live_if_a_change_ends_its_own_lease(store, client, read, name: str) -> None:
+    await client.put("k", "old", ttl=600)
+
+    async def change() -> None:
+        store.now_ms += 100_000
+        for step in LEASE_LOSSES[name]:
+            await client.txn(then=step)
+        store.now_ms += 20_000
+        store.install(load(store.machine.snapshot()))  # as on a node that has caught up from a snapshot
+
+    (item,) = await after_the_first_page(read(), change)
+
+    assert (item.key, round(item.ttl_ms / 1000), item.lease) == (b"k", 480, 0)
+
+
+async def test_a_string_keeps_its_time_to_live_if_it_has_outlived_a_granted_lease(client: AsyncClient, read) -> None:
+    lease = await client.grant(600)
+    for key in ("released", "taken over", "updated"):
+        await client.put(key, "old", lease=lease)
+
+    async def change() -> None:
+        await client.delete("released")
+        await client.put("taken over", "newer")
+        await client.put("updated", "newer", lease=lease)
+        await client.revoke(lease)
+
+    rest = await after_the_first_page(read(), change)
+
+    assert [(item.key, round(item.ttl_ms / 60_000)) for item in rest] == [(b"taken over", 10)]
+
+
+async def test_a_string_that_has_ended_with_its_own_lease_is_left_out(store, client: AsyncClient, read) -> None:
+    for key, ttl in (("expired", 10), ("revoked", 600)):
+        await client.put(key, "old", ttl=ttl)
+
+    async def change() -> None:
+        await client.revoke((await client.get("revoked")).lease)
+        store.now_ms += 11_000
+        store.apply(commands.expire_keys(10))
+
+    assert await after_the_first_page(read(), change) == []
+
+
+async def test_a_string_keeps_its_time_to_live_if_it_is_deleted_while_its_page_is_read(
+    store: MemoryStore, client: AsyncClient, read, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await client.put("k", "old", ttl=600)
+    ask_leader = store.remaining_ms
+
+    def delete_first(*arguments, **options):
+        store.apply(commands.delete(b"k"))
+        return ask_leader(*arguments, **options)
+
+    monkeypatch.setattr(store, "remaining_ms", delete_first)
+
+    assert [item.ttl_ms async for item in read("k")] == [600_000]
+
+
+async def test_a_loop_that_changes_the_keys_which_it_has_read_needs_no_history(store, client, read) -> None:
+    fill(store, *(KeyPart(b"b/" + name, "string", [b"x"]) for name in ELEMENTS))
+    expected = list(store.records)
+
+    keys = []
+    async for item in read():
+        keys.append(item.key)
+        await (client.put(item.key, "rewritten") if len(keys) % 2 else client.delete(item.key))
+        await client.put("0/progress", item.key)
+        await client.compact(store.revision)
+
+    assert keys == expected
 
 
 async def test_a_reader_outlasts_the_history_as_long_as_each_page_is_in_time(
@@ -308,14 +394,16 @@ async def test_a_reader_outlasts_the_history_as_long_as_each_page_is_in_time(
     assert parts[-1] == KeyPart(b"string", "string", [b"old"])
 
 
+@pytest.mark.parametrize("step", [txn.Put("last", "2"), txn.Delete("last"), txn.Put("new", "1"), txn.Delete("b")])
 async def test_a_reader_that_falls_behind_the_history_is_sent_to_a_backup(
-    store: MemoryStore, client: AsyncClient, read
+    store: MemoryStore, client: AsyncClient, read, step: txn.Step
 ) -> None:
     async def change() -> None:
-        await client.put("last", "2")
+        await client.txn(then=step)
         await client.compact(store.revision)
 
-    await client.put("last", "1")
+    for key in ("b", "last"):
+        await client.put(key, "1")
 
     with pytest.raises(Compacted, match="kv snapshot save.*kv snapshot get"):
         await after_the_first_page(read(), change)

@@ -228,9 +228,9 @@ def test_confirmed_downtime_counts_at_once_for_older_keys_and_ten_minutes_later_
     assert (machine.remaining_ms(b"old"), machine.remaining_ms(b"new")) == (old_ms, HOUR_MS)
 
     apply(machine, clock_ms=DOWNTIME_CREDIT_DELAY_MS - 1)
-    assert machine.lease_remaining_ms(1) == 10 * HOUR_MS - DOWNTIME_CREDIT_DELAY_MS + 1
+    assert machine.leases.remaining_ms(1) == 10 * HOUR_MS - DOWNTIME_CREDIT_DELAY_MS + 1
     apply(machine, clock_ms=DOWNTIME_CREDIT_DELAY_MS)
-    assert machine.lease_remaining_ms(1) == machine.remaining_ms(b"old") == old_ms - DOWNTIME_CREDIT_DELAY_MS
+    assert machine.leases.remaining_ms(1) == machine.remaining_ms(b"old") == old_ms - DOWNTIME_CREDIT_DELAY_MS
 
 
 def test_downtime_stays_pending_until_it_is_confirmed():
@@ -350,7 +350,7 @@ def test_below_level_15_downtime_is_deducted_after_ten_minutes_and_only_from_old
     apply(machine, at=2 * HOUR_MS + delay, clock_ms=1_000 + delay)
     machine = restore_copy(machine)
     exact = 8 * HOUR_MS + 1_000 - delay
-    assert machine.remaining_ms(b"old") == machine.lease_remaining_ms(1) == exact + 2 * machine.clock_drift_ms_max
+    assert machine.remaining_ms(b"old") == machine.leases.remaining_ms(1) == exact + 2 * machine.clock_drift_ms_max
     assert machine.remaining_ms(b"new") == HOUR_MS - delay
 
 
@@ -375,10 +375,10 @@ def test_only_long_leases_have_checkpoints_which_end_with_the_lease():
     machine = new_machine()
     apply(machine, commands.grant(60_000), commands.grant(HOUR_MS), clock_ms=0)
     apply(machine, commands.checkpoint(2, [(2, 5)]), clock_ms=1_000)  # of another term
-    assert [restore_copy(machine).lease_remaining_ms(lease) for lease in (1, 2, 3)] == [60_000, HOUR_MS - 1_000, None]
+    assert [restore_copy(machine).leases.remaining_ms(lease) for lease in (1, 2, 3)] == [60_000, HOUR_MS - 1_000, None]
 
     apply(machine, commands.checkpoint(1, [(1, 5), (2, HOUR_MS), (3, 5)]), clock_ms=2_000)
-    assert [machine.lease_remaining_ms(lease) for lease in (1, 2)] == [60_000, HOUR_MS]
+    assert [machine.leases.remaining_ms(lease) for lease in (1, 2)] == [60_000, HOUR_MS]
 
     apply(machine, commands.revoke(2), clock_ms=2_000)
     assert not len(machine.deadlines)
@@ -416,7 +416,7 @@ def test_upgrade_converts_only_leases_that_certainly_belong_to_redis_keys():
     assert list(machine.leases) == [2, 3, 4]
     assert [machine.remaining_ms(name) for name in (*names, b"k")] == [90_000, None, None, None, 90_000]
     assert (machine.get(cached), machine.revision) == (before._replace(lease=0), revision)
-    assert machine.lease_remaining_ms(4) == 90_000
+    assert machine.leases.remaining_ms(4) == 90_000
 
 
 def test_index_agrees_with_a_sorted_list(monkeypatch):

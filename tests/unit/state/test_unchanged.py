@@ -72,6 +72,20 @@ def test_without_the_history_only_locks_are_judged_more_strictly(name):
     assert prefix or not holds(machine, since, **PREFIX)
 
 
+@pytest.mark.parametrize("has_history", [True, False])
+def test_excepted_keys_do_not_count_under_the_prefix(has_history):
+    machine = with_settings_and_lock(new_machine())
+    since = machine.revision
+
+    apply(machine, put(b"app/new"), commands.delete(b"app/other"))
+    if not has_history:
+        apply(machine, commands.compact(machine.revision))
+
+    assert holds(machine, since, **PREFIX, except_keys=[b"app/new", b"app/other"])
+    assert not holds(machine, since, **PREFIX, except_keys=[b"app/new"])
+    assert not holds(machine, since, **PREFIX, except_keys=[b"app/new", b"app/other"], keys=[b"app/new"])
+
+
 def test_delete_whose_tombstone_was_dropped_fails_it():
     machine = with_settings_and_lock(small_machine(tombstones_max=2))
     since = machine.revision
@@ -82,6 +96,7 @@ def test_delete_whose_tombstone_was_dropped_fails_it():
 
     assert not holds(machine, since, **LISTED)
     assert not holds(machine, since, **PREFIX)
+    assert not machine.is_unchanged(since, b"app/", b"app0")
     assert holds(machine, machine.revision, **PREFIX)
 
 
