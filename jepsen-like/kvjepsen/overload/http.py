@@ -216,6 +216,22 @@ async def _prepare_transaction(target: Target, count: int) -> AsyncIterator[Run]
 
 
 @asynccontextmanager
+async def _prepare_comparison(target: Target, count: int) -> AsyncIterator[Run]:
+    """Several clients ask whether many keys are unchanged: first by name, and then by a prefix with patterns."""
+    async with client_with_keys(target, count) as client, open_api(target) as api:
+        by_name = {"since": await current_revision(client), "keys": [key(number) for number in range(count)]}
+        # Each key has changed since revision 0, and must be tried against the pattern.
+        by_prefix = {"since": 0, "prefix": PREFIX, "patterns": ["*.absent"]}
+
+        async def run() -> None:
+            response = await api.from_all_clients("POST", "/v1/txn", {"unchanged": by_name})
+            expect_equal("the listed keys are unchanged", response["succeeded"], True)
+            await api.from_all_clients("POST", "/v1/txn", {"unchanged": by_prefix})  # it may fail at a bound
+
+        yield run
+
+
+@asynccontextmanager
 async def _prepare_keyspace_requests(target: Target, count: int) -> AsyncIterator[Run]:
     """Keys of all types are listed, measured, dumped, restored and deleted, with the largest pages."""
     async with client_with_keys(target, count), open_api(target) as api:
@@ -379,6 +395,7 @@ OPERATIONS: Final = (
     Operation("http-range", "http", ("GET /v1/kv",), 10_000, 100_000, _prepare_range),
     Operation("http-batch", "http", ("POST /v1/batch",), 1_000, limits.BATCH_OPS_MAX, _prepare_batch),
     Operation("http-transaction", "http", ("POST /v1/txn",), 1_000, CHANGES_MAX, _prepare_transaction),
+    Operation("http-unchanged", "http", ("POST /v1/txn",), 10_000, limits.UNCHANGED_KEYS_MAX, _prepare_comparison),
     Operation("http-keyspace", "http", _KEYSPACE_ROUTES, 10_000, 100_000, _prepare_keyspace_requests),
     Operation("http-stream", "http", _STREAM_ROUTES, 10_000, 100_000, _prepare_stream),
     Operation("http-many-streams", "http", ("GET /v1/streams", "GET /v1/jobs"), 900, 9_000, _many_streams),

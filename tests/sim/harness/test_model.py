@@ -3,6 +3,7 @@
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
 from kvjepsen.mutants.servers import pages_at_different_revisions, short_leases, watch_events_dropped
 from kvjepsen.simulator.planning.generator import make_schedule
@@ -65,10 +66,17 @@ def prefix_not_compared():
 
 
 def patterns_ignored():
-    holds = unchanged._prefix_holds
-    return patch.object(
-        unchanged, "_prefix_holds", lambda contents, since, prefix, _: holds(contents, since, prefix, ())
-    )
+    holds = unchanged.holds
+    return patch.object(unchanged, "holds", lambda contents, operand: holds(contents, replace(operand, patterns=())))
+
+
+def locks_fail_the_comparison():
+    return patch.object(unchanged, "_counts", return_value=True)
+
+
+def exceptions_ignored():
+    holds = unchanged.holds
+    return patch.object(unchanged, "holds", lambda contents, operand: holds(contents, replace(operand, except_keys=())))
 
 
 def range_delete_leaves_streams():
@@ -94,6 +102,8 @@ def delete_leaves_a_stream():
         late_deadlines,
         prefix_not_compared,
         patterns_ignored,
+        locks_fail_the_comparison,
+        exceptions_ignored,
         range_delete_leaves_streams,
         delete_leaves_a_stream,
     ],

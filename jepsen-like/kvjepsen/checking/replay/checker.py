@@ -24,6 +24,7 @@ from kvjepsen.checking.replay.deadlines import Deadlines
 from kvjepsen.checking.replay.leases import Leases
 from kvjepsen.checking.replay.model import LEASE, LEASE_GONE, VALUE, Prediction
 from kvjepsen.checking.replay.timeline import Timeline
+from kvjepsen.checking.replay.unchanged import Retention
 from kvjepsen.checking.replay.watches import check_watch
 from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import NEVER, History
@@ -32,6 +33,7 @@ GUARANTEE: Final = "every response and every watch event is exactly that of a mo
 
 _LEASE_MEMBERS: Final = ("lease", "ttl_s", "remaining_s")  # of a response; `leases` judges them
 _NO_OWN_LEASE: Final = -1
+_USUAL_RETENTION: Final = Retention()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,11 +51,11 @@ class Replay(Result):
     unjudged: int
 
 
-def check(history: History, early_from_ns: int = NEVER, *, has_all_tombstones: bool = True) -> Replay:
+def check(history: History, early_from_ns: int = NEVER, retention: Retention = _USUAL_RETENTION) -> Replay:
     """Check every response and every watch. The verdict is UNKNOWN if most responses could not be judged.
 
     From `early_from_ns` on, wrong wall clocks may end leases early.
-    Without `has_all_tombstones`, the store may have dropped recent ones, so any comparison `unchanged` may fail.
+    A comparison `unchanged` may fail if it needs more than the `retention` of the store.
     """
     findings = Findings()
     watches = [op for op in history.operations if op.f == "watch" and op.outcome == "ok"]
@@ -66,7 +68,7 @@ def check(history: History, early_from_ns: int = NEVER, *, has_all_tombstones: b
     events = sum(check_watch(watch, timeline, real_time, findings) for watch in watches)
 
     deadlines = Deadlines(calls, timeline, early_from_ns)
-    replayer = _Replayer(calls, timeline, real_time, leases, deadlines, findings, has_all_tombstones=has_all_tombstones)
+    replayer = _Replayer(calls, timeline, real_time, leases, deadlines, findings, retention)
     replayer.explain_revisions()
     answered = [call for call in calls if call.response is not None or call.is_committed]
     judged = sum(replayer.judge(call) for call in answered)
@@ -95,14 +97,13 @@ class _Replayer:
         leases: Leases,
         deadlines: Deadlines,
         findings: Findings,
-        *,
-        has_all_tombstones: bool,
+        retention: Retention,
     ) -> None:
         self._timeline = timeline
         self._real_time = real_time
         self._leases = leases
         self._deadlines = deadlines
-        self._has_all_tombstones = has_all_tombstones
+        self._retention = retention
         self._findings = findings
         self.ended_leases = 0
 
@@ -171,9 +172,7 @@ class _Replayer:
         if "unchanged" not in call.request:
             return (True,)
         comparison = call.request["unchanged"]
-        return unchanged.outcomes(
-            comparison, revision, self._timeline, self._leases, has_all_tombstones=self._has_all_tombstones
-        )
+        return unchanged.outcomes(comparison, revision, self._timeline, self._leases, self._retention)
 
     def _makes(self, call: Call, revision: int) -> bool:
         """Whether `call` gives the changes of `revision`, and the response that it got, if any."""

@@ -7,7 +7,8 @@ Besides `n`, its number, and `call`, a request has these members, unless they ar
     delete         key, if
     delete_range   a span (prefix, or start and end), dry_run, strings_only
     txn            compare, then, else; lease, if any of its puts names one. Its steps have `op` in place of `call`.
-                   unchanged: since, keys, prefix, patterns. A put may have ttl_seconds, and `append` has a stream
+                   unchanged: since, keys, prefix, patterns, except_keys.
+                   A put may have ttl_seconds, and `append` has a stream
     get            key, revision, min_revision, raw, if_match, if_none_match
     range          a span, revision, limit, reverse, keys_only, count_only, after (the last key of the page before)
     grant          ttl_s

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 from kvjepsen.checking import replay
+from kvjepsen.checking.replay.unchanged import Retention
 from kvjepsen.records import ANY_NODE, NEVER, Pairing, Recorder
 from kvjepsen.simulator.checks.early_expiry import early_expiry_from_s
 from kvjepsen.simulator.checks.history import Violation
@@ -118,9 +119,12 @@ class ModelWorkload(SimWorkload):
         early_from_s = early_expiry_from_s(self._plan, self._cluster.invariants.committed)
         early_from_ns = NEVER if early_from_s is None else round(early_from_s * 1e9)
         history = self._pairing.history
-        nodes = filter(None, map(self._cluster.node, self._cluster.processes))
-        has_all_tombstones = all(node.machine.stamp_floor == ZERO_STAMP for node in nodes)
-        result = replay.check(history, early_from_ns, has_all_tombstones=has_all_tombstones)
+        machines = [node.machine for node in filter(None, map(self._cluster.node, self._cluster.processes))]
+        retention = Retention(
+            compacted=max((machine.compacted for machine in machines), default=math.inf),
+            has_all_tombstones=all(machine.stamp_floor == ZERO_STAMP for machine in machines),
+        )
+        result = replay.check(history, early_from_ns, retention)
         self._counts = {"model_responses": result.responses, "model_unjudged": result.unjudged}
 
         if result.findings:

@@ -270,10 +270,19 @@ class Generator:
             "prefix": prefix,
             "patterns": rng.sample(_PATTERNS, rng.randint(1, 2)) if prefix and self._chance(0.5) else None,
         }
+        if self._chance(0.4):
+            unchanged = self._comparison_of_one_change()
         lists = self._lists(key, lease=None, changed=[], is_nested=False)
         if self._chance(0.7):
             lists["compare"] = []
         return self.new("txn", **lists, unchanged=_set_members(unchanged))
+
+    def _comparison_of_one_change(self) -> Request:
+        """`unchanged` for a prefix whose last change must not count if it is excepted, or if it has created a lock."""
+        candidates = [self._any_key() for _ in range(10)]
+        key = next((key for key in candidates if self._row(key)[LEASE] in self.leases), candidates[0])
+        since = max(self._row(key)[MOD_REVISION] - 1, 1)
+        return {"since": since, "prefix": key, "except_keys": [key] if self._chance(0.3) else None}
 
     def _lists(self, key: str, lease: int | None, changed: list[tuple[str, str]], *, is_nested: bool) -> Request:
         """The comparisons and both branches. `changed` has the bounds of what earlier steps change, and grows."""

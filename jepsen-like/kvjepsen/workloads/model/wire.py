@@ -186,9 +186,12 @@ def _transaction(transaction: Request) -> dict[str, Any]:
 
 
 def _unchanged(unchanged: Request) -> dict[str, Any]:
-    keys = [b64encode(key_bytes(key)).decode() for key in unchanged.get("keys", ())]
+    keys = {
+        f"{name}_base64": [b64encode(key_bytes(key)).decode() for key in unchanged.get(name, ())]
+        for name in ("keys", "except_keys")
+    }
     plain = {"since": unchanged["since"], "patterns": unchanged.get("patterns", [])}
-    return {**plain, "keys_base64": keys, **_base64_members(unchanged)}
+    return {**plain, **keys, **_base64_members(unchanged)}
 
 
 def _comparison(key: str, target: str, relation: str, operand: Any) -> dict[str, Any]:

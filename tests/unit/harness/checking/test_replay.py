@@ -6,6 +6,7 @@ import itertools
 import pytest
 
 from kvjepsen.checking import replay
+from kvjepsen.checking.replay.unchanged import Retention
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.records import Recorder
 from tests.support.harness.recorded import parse_history
@@ -417,3 +418,13 @@ def test_unchanged_is_judged_by_the_changes_since(story, unchanged, allowed, suc
     transact(story, 12, succeeded=succeeded, unchanged=unchanged)
 
     assert story.kinds() == (set() if succeeded in allowed else {"wrong response"})
+
+
+@pytest.mark.parametrize(("compacted", "findings"), [(11, {"wrong response"}), (12, set())])
+def test_a_lock_must_not_fail_unchanged_while_the_history_shows_it(story, compacted, findings):
+    story.grant(7, ttl_s=90.0)
+    story.put("lock", "2", 12, lease=7)
+
+    transact(story, 12, succeeded=False, unchanged={"since": 11, "prefix": ""})
+
+    assert story.kinds(retention=Retention(compacted)) == findings
