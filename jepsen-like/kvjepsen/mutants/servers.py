@@ -44,7 +44,7 @@ from kvstore.node.datatypes.queues import Handouts
 from kvstore.node.hinted.retirement import Retirement
 from kvstore.node.leases.lease_timers import LeaseTimers
 from kvstore.node.local.watches import Batch, Event, Watch
-from kvstore.node.reads.read_index import QuorumReads
+from kvstore.node.reads.read_index import ReadIndex
 from kvstore.raft import rules
 from kvstore.raft.interfaces import ReadCallback
 from kvstore.raft.leader import Leadership
@@ -386,7 +386,7 @@ def non_monotonic_reads() -> Patch:
     """Every second QUORUM read is served from local state, which violates monotonic reads."""
     reads = 0
 
-    def request(self: QuorumReads, done: ReadCallback, count: int = 1) -> bool:
+    def request(self: ReadIndex, done: ReadCallback, count: int = 1) -> bool:
         nonlocal reads
         reads += 1
         if reads % 2 == 0:
@@ -394,8 +394,8 @@ def non_monotonic_reads() -> Patch:
         done(self._engine.applied_index, None)
         return True
 
-    original = QuorumReads.request
-    return mock.patch.object(QuorumReads, "request", request)
+    original = ReadIndex.request
+    return mock.patch.object(ReadIndex, "request", request)
 
 
 def diverging_replica() -> Patch:

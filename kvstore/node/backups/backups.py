@@ -58,7 +58,7 @@ class Backup:
 class Backups:
     """Opens backups for reading, and limits how many are open at a time.
 
-    `catch_up` is a method of `QuorumReads`, and `wait_for_replay` one of `Reads`.
+    `catch_up` is a method of `ReadIndex`, and `wait_for_replay` one of `Reads`.
     """
 
     def __init__(

@@ -36,7 +36,7 @@ from kvstore.node.base.context import NodeContext
 from kvstore.node.health.overdue_syncs import OverdueSyncs
 from kvstore.node.membership.connections import ANOTHER_DIRECTORY, UPGRADE_PATHS
 from kvstore.node.peer_api import MemberHealth
-from kvstore.node.reads.read_index import QuorumReads
+from kvstore.node.reads.read_index import ReadIndex
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.node import RaftNode
 from kvstore.util import slices
@@ -58,7 +58,7 @@ class Health:
         context: NodeContext,
         engine: RaftNode,
         settings: RaftSettings,
-        reads: QuorumReads,
+        reads: ReadIndex,
         on_check: Callable[[str | None], None],
         syncs: OverdueSyncs,
     ) -> None:

@@ -24,7 +24,7 @@ from kvstore.model.operations import required_level
 from kvstore.node.leases.leases import LeaseKeeper
 from kvstore.node.local.watches import Watch, Watches
 from kvstore.node.membership.removal import RemovalCheck
-from kvstore.node.reads.read_index import QuorumReads
+from kvstore.node.reads.read_index import ReadIndex
 from kvstore.node.reads.reads import Reads
 from kvstore.node.writes import repetitions
 from kvstore.raft.node import RaftNode
@@ -77,7 +77,7 @@ def test_ordinary_plans_have_probers():
 
 
 def test_read_that_joins_a_request_in_flight_is_noticed():
-    call_leader = QuorumReads._call_leader
+    call_leader = ReadIndex._call_leader
     requests = {}
 
     async def join(reads, leader):
@@ -86,7 +86,7 @@ def test_read_that_joins_a_request_in_flight_is_noticed():
         return await requests[reads]
 
     faults = [PlannedFault(at_s=0.3, until_s=4.0, kind="slow", nodes=(), amount=30), *CALM]
-    check_detection("reads", faults, patch.object(QuorumReads, "_call_leader", join), "a stale read")
+    check_detection("reads", faults, patch.object(ReadIndex, "_call_leader", join), "a stale read")
 
 
 def test_read_that_the_leader_serves_alone_is_noticed():
@@ -99,7 +99,7 @@ def test_read_that_the_leader_serves_alone_is_noticed():
 @pytest.mark.parametrize("delay_s", [0.1, 0.6, 0.95, 1.5])
 def test_delayed_read_index_does_not_serve_a_later_read(delay_s):
     """Few seeds delay a response for this long without an election."""
-    call_leader = QuorumReads._call_leader
+    call_leader = ReadIndex._call_leader
 
     async def delayed(reads, leader):
         response = await call_leader(reads, leader)
@@ -112,7 +112,7 @@ def test_delayed_read_index_does_not_serve_a_later_read(delay_s):
     cluster = three_nodes()
     leader, follower, _ = leader_and_followers(cluster)
 
-    with patch.object(QuorumReads, "_call_leader", delayed):
+    with patch.object(ReadIndex, "_call_leader", delayed):
         reads = {}
         for _ in range(40):  # more than may be in flight
             write(cluster, leader, b"k", b"v")

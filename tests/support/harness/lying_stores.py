@@ -18,7 +18,7 @@ from kvstore.node.hinted.drains import Drains
 from kvstore.node.hinted.local_writes import LocalWrites
 from kvstore.node.hinted.receipts import Receipts
 from kvstore.node.reads.all_reads import ReplicaComparison
-from kvstore.node.reads.read_index import QuorumReads
+from kvstore.node.reads.read_index import ReadIndex
 from kvstore.node.reads.reads import Reads
 from kvstore.node.store import NO_ACKS
 from kvstore.node.writes import leader_writes, repetitions
@@ -215,7 +215,7 @@ def followers_read_without_catching_up():
     def request(original, self, done, count=1):
         return original(self, done if self._engine.leads else lambda _index, error: done(0, error), count)
 
-    return wrap(QuorumReads, "request", request)
+    return wrap(ReadIndex, "request", request)
 
 
 # -- crashes

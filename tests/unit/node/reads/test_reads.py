@@ -17,7 +17,7 @@ from kvstore.node.base.fence import Fence
 from kvstore.node.base.leader_tracker import LeaderTracker
 from kvstore.node.base.request_timeouts import AppliedWaits, RequestTimeouts
 from kvstore.node.local.overlay import Overlay
-from kvstore.node.reads.read_index import QuorumReads
+from kvstore.node.reads.read_index import ReadIndex
 from kvstore.node.reads.reads import AwaitedFreshness, Reads
 from kvstore.raft.interfaces import Engine
 from tests.support.steady import deadline_in
@@ -56,7 +56,7 @@ async def reads() -> Reads:
         context,
         SimpleNamespace(overlay=Overlay()),
         cast(Any, status),
-        QuorumReads(context, SimpleNamespace(proposal=None), SimpleNamespace(is_closed=lambda: False), AppliedWaits()),
+        ReadIndex(context, SimpleNamespace(proposal=None), SimpleNamespace(is_closed=lambda: False), AppliedWaits()),
         unused,
         unused,
         AppliedWaits(),
