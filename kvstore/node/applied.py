@@ -70,7 +70,7 @@ class AppliedState:
     def _set_machine(self, machine: Machine) -> None:
         self.machine = machine
         self.auth = machine.auth
-        self._changes_set_aside = machine.changes_set_aside
+        self._changes_set_aside = machine.history.set_aside
         self._streams = machine.streams
         self._collections = machine.collections
 

@@ -117,7 +117,7 @@ class LineageGuard:
         return BACKUP_REVISION in self._node.machine.settings and self._node.ready() is None
 
     def _is_predecessor(self, theirs: Lineage) -> bool:
-        restored_ms = self._node.machine.restored_ms or math.inf  # until its first entry is applied here
+        restored_ms = self._node.machine.contents.restored_ms or math.inf  # until its first entry is applied here
         return theirs.fenced or (theirs.began_ms is not None and theirs.began_ms < restored_ms)
 
     async def _keep_probing(self, probe: Probe, name: str, address: Address) -> None:

@@ -34,14 +34,14 @@ class CacheReads:
 
     def reader(self) -> Callable[[bytes, Level], Record | None]:
         """`NodeStore.record_now`, or, while any database evicts, a version of it that notes each read."""
-        return self._read if self._store.machine.caches else self._store.record_now
+        return self._read if self._store.machine.contents.caches else self._store.record_now
 
     def close(self) -> None:
         """Drop what has not been reported."""
         self._tasks.cancel()
 
     def _read(self, key: bytes, level: Level) -> Record | None:
-        cache = self._store.machine.caches.get(database_of(key))
+        cache = self._store.machine.contents.caches.get(database_of(key))
         if cache is not None and cache.is_cold(key) and len(self._keys) < REDIS_TOUCHED_KEYS_MAX:
             self._keys[key] = None
             self._tasks.start_unless_running(self._report)

@@ -130,7 +130,7 @@ async def set_default_bound(node: Node, disk: Disk, directory: str, memory: int)
         committed = node.engine.status().commit_index
         while node.engine.applied_index < committed:
             await asyncio.sleep(_POLL_S)
-        initial = node.machine.data_bytes
+        initial = node.machine.contents.data_bytes()
 
     default = int(memory * limits.DATA_MEMORY_SHARE)
     node.quota.bytes_max = max(default, int(initial * limits.DATA_INITIAL_GROWTH))

@@ -111,7 +111,7 @@ class MemoryGuard:
                 limit = tightest_limit(memory_limits, resident)
             is_small = limit is None
 
-            is_low = detector.is_low(limit, self._node.machine.data_bytes)
+            is_low = detector.is_low(limit, self._node.machine.contents.data_bytes())
             await self._node.low_memory.report(_describe(limit, resident) if is_low and limit else None)
             if is_low and now() >= trim_at:  # freed buffers may be all that is missing
                 await memory.trim_heap()

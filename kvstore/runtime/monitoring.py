@@ -70,7 +70,7 @@ class Monitor:
         node = self._node
         node.quota.update_alarms()
         update_database_alarms(node.alarms, node.name, node.machine.database_usage())
-        update_table_alarm(node.alarms, node.name, node.machine.full_tables(node.clock.wall_ms()))
+        update_table_alarm(node.alarms, node.name, node.machine.contents.full_tables(node.clock.wall_ms()))
         if self._tls is not None:
             self._check_certificate(self._tls.contexts.expires_s)
 
@@ -119,7 +119,7 @@ def publish_node(metrics: Metrics, node: Node, transport: PeerTransport, cluster
         ("kv_raft_voters", lambda: len(engine.configuration.voters)),
         ("kv_raft_quorum_margin", lambda: node.peer_poll.quorum_margin(self_is_healthy=node.why_unhealthy() is None)),
         ("kv_peer_round_trip_seconds", node.peer_poll.round_trips_s),
-        ("kv_restored_seconds", lambda: node.machine.restored_ms / 1000),
+        ("kv_restored_seconds", lambda: node.machine.contents.restored_ms / 1000),
         ("kv_restored_from_revision", lambda: node.machine.settings.get(BACKUP_REVISION, 0)),
         ("kv_raft_member_reachable", lambda: _reachable(node)),
         ("kv_raft_member_lag_entries", lambda: _lag(node)),
@@ -141,14 +141,17 @@ def publish_node(metrics: Metrics, node: Node, transport: PeerTransport, cluster
         ("kv_staleness_seconds", engine.staleness_s),
         ("kv_store_revision", lambda: node.machine.revision),
         ("kv_store_keys", lambda: len(node.machine)),
-        ("kv_data_bytes", lambda: node.machine.data_bytes),
-        ("kv_data_uncounted_bytes", lambda: node.machine.uncounted_bytes),
-        ("kv_state_bytes", lambda: {table: float(size) for table, size in node.machine.memory_by_table().items()}),
+        ("kv_data_bytes", lambda: node.machine.contents.data_bytes()),
+        ("kv_data_uncounted_bytes", lambda: node.machine.contents.uncounted_bytes()),
+        (
+            "kv_state_bytes",
+            lambda: {name: float(size) for name, size in node.machine.contents.memory_by_table().items()},
+        ),
         ("kv_data_limit_bytes", lambda: node.quota.bytes_max),
         ("kv_database_bytes", lambda: _by_database(node, lambda usage: usage.size)),
         ("kv_database_unevictable_bytes", lambda: _by_database(node, lambda usage: usage.unevictable)),
         ("kv_database_limit_bytes", lambda: _by_database(node, lambda usage: usage.bytes_max)),
-        ("kv_store_compacted_revision", lambda: node.machine.compacted),
+        ("kv_store_compacted_revision", lambda: node.machine.history.compacted),
         ("kv_streams", lambda: len(node.machine.streams)),
         ("kv_stream_events", lambda: node.machine.streams.events),
         ("kv_collections", lambda: len(node.machine.collections)),
@@ -163,8 +166,8 @@ def publish_node(metrics: Metrics, node: Node, transport: PeerTransport, cluster
         ("kv_keys_expired_total", lambda: node.machine.deadlines.expired_total),
         ("kv_keys_evicted_total", lambda: node.machine.deadlines.evicted_total),
         ("kv_expiry_overdue_seconds", lambda: node.expiry.overdue_s),
-        ("kv_sessions_open", lambda: node.machine.sessions_open),
-        ("kv_answers_kept", lambda: node.machine.answers_kept),
+        ("kv_sessions_open", lambda: len(node.machine.sessions)),
+        ("kv_answers_kept", lambda: node.machine.contents.count_kept_results()),
         ("kv_intents_pending", lambda: node.hints_pending),
         ("kv_intents_oldest_seconds", lambda: node.oldest_hint_age_s),
         ("kv_intents_superseded_total", lambda: node.hints_superseded_total),

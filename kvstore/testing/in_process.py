@@ -196,7 +196,7 @@ class InProcessStore:
 
     async def _delete_keys(self) -> None:
         machine = self._node.machine
-        while names := list(islice(machine.names(b"", None), limits.REDIS_FLUSHED_KEYS_MAX)):
+        while names := list(islice(machine.contents.names(b"", None), limits.REDIS_FLUSHED_KEYS_MAX)):
             unique_names = dict.fromkeys(names)  # a string and a stream can share a name
             await self._write(commands.atomic_batch((), [steps.Delete((name,)) for name in unique_names]))
 

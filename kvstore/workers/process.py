@@ -147,7 +147,7 @@ class _Process:
         self._connections.setblocking(False)
         self._loop.add_reader(self._connections, self._receive_connections)
         link.notify("serving")
-        trimming = self._tasks.start(memory.return_free_memory(lambda: replica.machine.size_bytes))
+        trimming = self._tasks.start(memory.return_free_memory(lambda: replica.machine.contents.size_bytes()))
 
         await self._draining.wait()
         trimming.cancel()
@@ -204,6 +204,6 @@ class _Process:
         process_count = 1 + config.workers  # including the main process
         memory_bytes = memory.node_memory_bytes(config) // process_count
         collector = garbage.GarbageCollector(
-            memory_bytes, lambda: replica.machine.size_bytes, lambda: replica.failed_write_bytes
+            memory_bytes, lambda: replica.machine.contents.size_bytes(), lambda: replica.failed_write_bytes
         )
         self._tasks.start(collector.run())

@@ -141,7 +141,7 @@ def test_a_replica_loaded_from_a_snapshot_stays_equal(seed, monkeypatch):
         for op, results, digest in log:
             assert (apply(replica, op), replica.digest) == (results, digest), op
         assert list(replica.snapshot()) == list(machine.snapshot())
-        assert load_snapshot(machine.snapshot()).data_bytes == machine.data_bytes
+        assert load_snapshot(machine.snapshot()).contents.data_bytes() == machine.contents.data_bytes()
 
         for name in NAMES:
             others = machine.get(name) is not None or machine.streams.get(name) is not None

@@ -356,7 +356,7 @@ class HintLogCrashMachine(RuleBasedStateMachine):
             applied_epoch=self.recovered[0] if self.starts > 1 else 0,
             segment_bytes=self.segment_bytes,
         )
-        self.opened.machine.last_hint = lambda _node, _epoch: UNLIMITED  # see `observe_higher_epoch`
+        self.opened.machine.origins.last_sequence = lambda _node, _epoch: UNLIMITED  # see `observe_higher_epoch`
 
     def _restart(self, disk: Any, data: st.DataObject) -> None:
         """Restart. The recovered state may be older than before, and catches up later."""

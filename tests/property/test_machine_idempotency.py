@@ -35,7 +35,7 @@ from tests.support.store.idempotency_model import (
     WireOp,
     split_request_and_token,
 )
-from tests.support.store.machines import contents_of, load, small_machine
+from tests.support.store.machines import contents_of, load, small_machine, stamp_of
 
 RECEIPT_RUNS_SLACK = 1  # a fifth of receipt_runs_max
 EPOCHS_KEPT = 3
@@ -309,7 +309,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
 
         for node in NODES:
             if self.model.origin(node) is None:
-                assert self.machine.hint_result(node, self.epochs_made, 1) is None
+                assert self.machine.origins.result(node, self.epochs_made, 1) is None
 
     # -- invariants
 
@@ -320,17 +320,21 @@ class IdempotencyMachine(RuleBasedStateMachine):
         digest = model.digest()
         for each in (self.machine, self.replica):
             assert (each.applied_index, each.revision) == (model.index, model.revision)
-            assert (each.last_stamp, each.stamp_floor) == (model.last_stamp, model.stamp_floor)
+            assert (each.last_stamp, each.contents.stamp_floor) == (model.last_stamp, model.stamp_floor)
             assert each.digest == digest
-            assert each.sessions_open == len(model.sessions) <= SMALL_LIMITS["sessions_max"]
-            assert each.answers_kept == model.stored_result_count() + len(model.named_writes)
-            assert (len(each), each.tombstone_count) == (len(model.records), len(model.tombstones))
+            assert len(each.sessions) == len(model.sessions) <= SMALL_LIMITS["sessions_max"]
+            assert each.contents.count_kept_results() == model.stored_result_count() + len(model.named_writes)
+            assert (len(each), len(each.contents.tombstones)) == (len(model.records), len(model.tombstones))
 
         for node in NODES:
-            assert self.machine.hint_progress(node) == self.replica.hint_progress(node) == model.hint_progress(node)
+            assert (
+                self.machine.origins.hint_progress(node)
+                == self.replica.origins.hint_progress(node)
+                == model.hint_progress(node)
+            )
         for key in (b"a", b"b", b"c", b"d", b"e"):
             assert self.machine.get(key) == self.replica.get(key) == model.records.get(key)
-            assert self.machine.stamp_of(key) == self.replica.stamp_of(key) == model.stamp_of(key)
+            assert stamp_of(self.machine, key) == stamp_of(self.replica, key) == model.stamp_of(key)
 
     # -- helpers
 
@@ -402,8 +406,8 @@ class IdempotencyMachine(RuleBasedStateMachine):
         results = source.results[epoch]
 
         for sequence, result in enumerate(results, start=1):
-            stored = self.machine.hint_result(source.node, epoch, sequence)
-            assert stored == self.replica.hint_result(source.node, epoch, sequence)
+            stored = self.machine.origins.result(source.node, epoch, sequence)
+            assert stored == self.replica.origins.result(source.node, epoch, sequence)
 
             later_runs = count_runs(results[sequence - 1 :]) - 1  # without its own
             if stored is not None:
@@ -413,7 +417,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
             elif is_epoch_kept and source.node != FORGING_NODE:
                 assert later_runs + runs_in_newer_epochs >= runs_max, "the result was dropped too early"
 
-        assert self.machine.hint_result(source.node, epoch, len(results) + 1) is None
+        assert self.machine.origins.result(source.node, epoch, len(results) + 1) is None
 
     def _check_exactly_once(self, command: Entry, results: list[OpResult], revision: int, digest: int) -> None:
         """Check without the model that each revision comes from one request, and no request creates two."""

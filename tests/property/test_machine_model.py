@@ -133,8 +133,8 @@ def assert_same(machine: Machine, model: Model) -> None:
         model.revision,
         model.last_stamp,
     )
-    assert machine.stamp_floor == model.floor
-    assert (len(machine), machine.tombstone_count) == (len(model.records), len(model.tombstones))
+    assert machine.contents.stamp_floor == model.floor
+    assert (len(machine), len(machine.contents.tombstones)) == (len(model.records), len(model.tombstones))
     assert machine.digest == model.digest()
     assert machine.range(b"", None, limit=1000, bytes_max=1 << 20)[0] == model.records_in_range(b"", None)
 

@@ -410,11 +410,11 @@ class MachineAgainstStates(RuleBasedStateMachine):
 
     @rule(revision=st.integers(0, 40))
     def compact(self, revision: int) -> None:
-        before = self.machine.compacted
+        before = self.machine.history.compacted
         result = self.apply(compact(revision))
         if before < revision <= self.model.revision:
             assert result == OpResult(APPLIED, revision, 0)
-            assert self.machine.compacted == revision
+            assert self.machine.history.compacted == revision
         else:
             assert result == OpResult(COMPACTED, before, 0)
 
@@ -430,9 +430,9 @@ class MachineAgainstStates(RuleBasedStateMachine):
         model = self.model
         assert machine.revision == model.revision
         # What may be forgotten is bounded: revisions beyond the setting, and those whose tombstones were dropped.
-        assert machine.revision - machine.compacted <= SMALL_LIMITS["history_revisions_max"]
+        assert machine.revision - machine.history.compacted <= SMALL_LIMITS["history_revisions_max"]
 
-        for revision in range(machine.compacted, model.revision + 1):
+        for revision in range(machine.history.compacted, model.revision + 1):
             state = model.states[revision]
             for key in (b"a", b"a\x00", b"ab", b"b", b"c", b"\xff", b"never"):
                 assert as_model_record(machine.get_at(key, revision)) == state.get(key), (key, revision)
@@ -441,21 +441,21 @@ class MachineAgainstStates(RuleBasedStateMachine):
             assert {key: as_model_record(record) for key, record in page} == state
             assert (count, more) == (len(state), None)
 
-        if machine.compacted:
+        if machine.history.compacted:
             self.assert_compacted(lambda at: machine.get_at(b"a", at))
             self.assert_compacted(machine.overrides_at)
             self.assert_compacted(lambda at: machine.changes(at, 1))
 
     def assert_compacted(self, read: Callable[[int], Any]) -> None:
         with pytest.raises(Compacted) as refused:
-            read(self.machine.compacted - 1)
-        assert refused.value.revision == self.machine.compacted
+            read(self.machine.history.compacted - 1)
+        assert refused.value.revision == self.machine.history.compacted
 
     @invariant()
     def changes_link_successive_revisions(self) -> None:
         machine = self.machine
         model = self.model
-        begin = machine.compacted
+        begin = machine.history.compacted
         changes = machine.changes(begin, 1_000)
 
         assert [(revision, key) for revision, key, *_ in changes] == sorted(

@@ -170,7 +170,7 @@ class TableStore:
 
     def keys(self):
         """The names of all keys, of all types, read from the state machine."""
-        return sorted(name.decode() for name in self.cluster.node(self.leader).machine.names(b"", None))
+        return sorted(name.decode() for name in self.cluster.node(self.leader).machine.contents.names(b"", None))
 
     def values(self):
         """The value of each of `keys`; None if it is not a string."""

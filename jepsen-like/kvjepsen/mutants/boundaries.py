@@ -64,7 +64,7 @@ def hints_settled_across_epochs() -> Patch:
     def settle(self: HintLog, applied_index: int, durable_index: int) -> None:
         count = len(self._pending)
         original(self, applied_index, durable_index)
-        _, applied_sequence = self._state.machine.hint_progress(self._node)
+        _, applied_sequence = self._state.machine.origins.hint_progress(self._node)
         while 0 < len(self._pending) < count and self._pending[0].sequence <= applied_sequence:
             self._drop_hint(self._pending.popleft())
 

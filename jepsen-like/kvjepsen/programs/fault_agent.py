@@ -226,11 +226,11 @@ class _ActiveFaults:
         node = self.nodes[-1]
         if self._data_bytes_max is None:
             self._data_bytes_max = node.quota.bytes_max
-        node.quota.bytes_max = self._data_bytes_max if room is None else node.machine.data_bytes + room
+        node.quota.bytes_max = self._data_bytes_max if room is None else node.machine.contents.data_bytes() + room
 
     def _corrupt_value(self, key: bytes) -> None:
         """Flip a bit as a memory fault would, without updating the record's hash or the state's digest."""
-        records = self.nodes[-1].machine._contents.records
+        records = self.nodes[-1].machine.contents.records
         record = records.get(key)
         assert record is not None, "there is no such key to alter"
         value, *other_fields = record_of(record)

@@ -13,7 +13,7 @@ from kvstore.state.machine import Machine
 
 def unprotected(machine: Machine, names: Iterable[bytes]) -> list[bytes]:
     """`names` without protected ones, and without the held locks of database 0."""
-    protected = protected_prefixes(machine)
+    protected = protected_prefixes(machine.contents)
     return [
         name
         for name in names

@@ -135,7 +135,7 @@ class Quota:
         `pending_bytes` is the size of this node's unapplied writes, which counts toward the limit of the whole store.
         """
         machine = self._state.machine
-        if machine.data_bytes + pending_bytes >= self.bytes_max or self._low_on_memory():
+        if machine.contents.data_bytes() + pending_bytes >= self.bytes_max or self._low_on_memory():
             return self._limit_error(_WHOLE_STORE_SCOPE)
         database = database_of(key)
         return self._limit_error(database) if database and database in machine.full_databases() else None
@@ -144,12 +144,12 @@ class Quota:
         """Whether any storage limit is reached. Call it before `refusal`, and again after entries were applied."""
         machine = self._state.machine
         reached = machine.full_databases()  # scope -> (size, bound)
-        if (size := machine.data_bytes) >= self.bytes_max or self._low_on_memory():
+        if (size := machine.contents.data_bytes()) >= self.bytes_max or self._low_on_memory():
             reached[_WHOLE_STORE_SCOPE] = (size, min(size, self.bytes_max))  # low memory makes the size the bound (Q5)
 
         if reached or self._reserves:
             self._update_reserves(reached)
-            self._protected = protected_prefixes(machine)
+            self._protected = protected_prefixes(machine.contents)
         return bool(reached)
 
     def _update_reserves(self, reached: dict[int, tuple[int, int]]) -> None:
@@ -278,13 +278,14 @@ class Quota:
     def _history_advice(self) -> str:
         """A clause for messages while the history counts: deleting keys then only moves their values there."""
         machine = self._state.machine
-        if not machine.counted_history_bytes:
+        history_bytes = machine.contents.counted_history_bytes()
+        if not history_bytes:
             return ""
-        return f"; 'kv compact {machine.revision}' frees {format_mib(machine.counted_history_bytes)} of old values"
+        return f"; 'kv compact {machine.revision}' frees {format_mib(history_bytes)} of old values"
 
     def update_alarms(self) -> None:
         """Raise or clear the alarms DATA_NEARLY_FULL and DATA_FULL, according to the size of the stored data."""
-        size = self._state.machine.data_bytes
+        size = self._state.machine.contents.data_bytes()
         usage = f"stored data takes {format_mib(size)} of memory, and 'data_bytes_max' is {format_mib(self.bytes_max)}"
         usage += self._history_advice()
 

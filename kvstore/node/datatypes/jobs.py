@@ -111,7 +111,7 @@ class _Database(NamedTuple):
     def suffixes(self, start: bytes) -> list[bytes]:
         """The key names that begin with `start`, with that prefix removed."""
         start = self.prefix + start
-        names = self.limiter.take(self.machine.names(start, prefix_end(start)), limits.JOB_KEYS_EXAMINED_MAX)
+        names = self.limiter.take(self.machine.contents.names(start, prefix_end(start)), limits.JOB_KEYS_EXAMINED_MAX)
         return [name.removeprefix(start) for name in names]
 
     def name_segments_after(self, start: bytes) -> Iterator[bytes]:

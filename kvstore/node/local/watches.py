@@ -502,7 +502,7 @@ class Watches:
         """A watch of the changes at revision `start` and above. Raises Compacted, or Overloaded."""
         if len(self._all) >= limits.WATCHES_MAX:
             raise Overloaded(f"{len(self._all)} watches are open on this node", read=True, retry_after_s=5.0)
-        compacted = self.state.machine.compacted
+        compacted = self.state.machine.history.compacted
         if start <= compacted:
             raise Compacted.at(compacted + 1, f"the history begins at revision {compacted + 1}")
 
@@ -608,15 +608,15 @@ class Watches:
         """
         machine = self.state.machine
         room = WATCH_BACKLOG_CHANGES_MAX - len(self._backlog)
-        if room > 0 and self._captured < machine.compacted:
+        if room > 0 and self._captured < machine.history.compacted:
             # An entry that is too large for the history is compacted at once. Its changes are set aside, so that it
             # does not end the watches that are up to date.
-            set_aside = machine.changes_set_aside
+            set_aside = machine.history.set_aside
             if set_aside and _revision_of(set_aside[0]) == self._captured + 1:
                 self._backlog += set_aside
                 self._captured = _revision_of(set_aside[-1])
 
-        if room > 0 and self._captured >= machine.compacted:
+        if room > 0 and self._captured >= machine.history.compacted:
             changes = machine.changes(self._captured, room)
             self._backlog += changes
             may_have_more = len(changes) >= room
@@ -624,7 +624,7 @@ class Watches:
 
     async def _dispatch_backlog(self) -> None:
         self._copy_changes_to_backlog()
-        if not self._backlog and self._captured < self.state.machine.compacted:
+        if not self._backlog and self._captured < self.state.machine.history.compacted:
             # A snapshot or a compaction has removed changes. The scan ends the watches that needed them.
             synced = list(self._synced.watches)
             for watch in synced:
@@ -657,8 +657,10 @@ class Watches:
             await self._start_scan_pass()
             return
         begin = min(watch.position for watch in in_pass)
-        if begin < machine.compacted:
-            await self._end_compacted_watches([watch for watch in in_pass if watch.position < machine.compacted])
+        if begin < machine.history.compacted:
+            await self._end_compacted_watches(
+                [watch for watch in in_pass if watch.position < machine.history.compacted]
+            )
             return
 
         # Each step has a fixed cost per watch, so with more watches a step reads more changes.
@@ -704,7 +706,7 @@ class Watches:
                 if watch.overflowed:
                     watch.end(WatchEnd("lagged", watch.position + 1))
                 else:
-                    watch.end(WatchEnd("compacted", self.state.machine.compacted + 1))
+                    watch.end(WatchEnd("compacted", self.state.machine.history.compacted + 1))
 
     async def _report_progress(self) -> None:
         async for part in slices.split(list(self.awaiting_progress)):

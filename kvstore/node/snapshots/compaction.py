@@ -123,14 +123,14 @@ class Compaction:
         if newest is None:
             return 0
         # Scale the newest snapshot down if the state has shrunk since, but never up.
-        remaining_share = min(machine.size_bytes / max(self._snapshot_state_bytes, 1), 1)
+        remaining_share = min(machine.contents.size_bytes() / max(self._snapshot_state_bytes, 1), 1)
         # Any write since then may have replaced a value by one that compresses better.
         return max(int(newest.size * remaining_share) - self.log_bytes_since_snapshot, 0)
 
     def snapshot_if_log_grew(self, machine: Machine) -> None:
         """Begin a snapshot of `machine` as it is now, if the log has grown enough."""
         if self._task is None:
-            self.interval.update(machine.size_bytes, self.log_bytes_since_snapshot)
+            self.interval.update(machine.contents.size_bytes(), self.log_bytes_since_snapshot)
             if self._is_due(self._log_bytes_to_cover(machine)):
                 self._start_snapshot_task(machine)
 
@@ -159,7 +159,7 @@ class Compaction:
 
     def snapshot_if_state_shrank(self, machine: Machine) -> None:
         """Called periodically: begin a snapshot if it would be much smaller than the one that it replaces."""
-        if self._shrinkage.has_shrunk(machine.size_bytes) and self._task is None:
+        if self._shrinkage.has_shrunk(machine.contents.size_bytes()) and self._task is None:
             self._start_snapshot_task(machine)
 
     async def open_current_snapshot(
@@ -186,21 +186,21 @@ class Compaction:
 
     def _start_snapshot_task(self, machine: Machine) -> asyncio.Task[None]:
         self._abandoned = False
-        self._shrinkage.reset(machine.size_bytes)
+        self._shrinkage.reset(machine.contents.size_bytes())
         self._task = self._tasks.start(self._take_snapshot(machine))
         return self._task
 
     def on_snapshot_installed(self, machine: Machine) -> None:
         """Abandon any local snapshot in progress, because a snapshot from the leader has replaced the state."""
         self._last_snapshot_index = max(self._last_snapshot_index, machine.applied_index)
-        self._shrinkage.reset(machine.size_bytes)
-        self._snapshot_state_bytes = machine.size_bytes
+        self._shrinkage.reset(machine.contents.size_bytes())
+        self._snapshot_state_bytes = machine.contents.size_bytes()
         self._abandoned = True
         self.installed_total += 1
 
     async def _take_snapshot(self, machine: Machine) -> None:
         failure: Exception | None = None
-        state_bytes = machine.size_bytes
+        state_bytes = machine.contents.size_bytes()
         try:
             info = await self._write(machine)
         except Exception as error:  # waiters must receive any failure, or they would start another snapshot
@@ -254,7 +254,7 @@ class Compaction:
         writer = self._snapshots.writer(
             machine.applied_index, machine.applied_term, self._configuration_at(machine.applied_index)
         )
-        self.pinned_state_bytes = machine.size_bytes
+        self.pinned_state_bytes = machine.contents.size_bytes()
         try:
             with closing(machine.snapshot()) as frames, self.pacing.running():
                 while batch := self.pacing.next_batch(frames):
@@ -287,7 +287,7 @@ class Compaction:
 
         It is left out if the log is short, or if it would delay the stop for too long.
         """
-        if machine.size_bytes > FINAL_SNAPSHOT_STATE_BYTES_MAX:
+        if machine.contents.size_bytes() > FINAL_SNAPSHOT_STATE_BYTES_MAX:
             return
 
         self.pacing.full_speed = True

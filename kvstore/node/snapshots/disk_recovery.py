@@ -109,7 +109,7 @@ class DiskRecovery:
         """Whether this leader has room but a majority has none, and most of the state is history."""
         engine = self._engine
         machine = self._state.machine
-        return engine.storage_full() and not engine.full and machine.history_bytes > machine.data_bytes
+        return engine.storage_full() and not engine.full and machine.history.size_bytes > machine.contents.data_bytes()
 
     async def _drop_old_log_segments(self) -> None:
         while (newest := self._snapshots.latest()) is not None:
@@ -133,8 +133,8 @@ class DiskRecovery:
         Deleting keys does not free enough space, because the history still holds their values.
         """
         machine = self._state.machine
-        worthwhile = machine.history_bytes >= limits.DISK_RECOVERY_HISTORY_BYTES_MIN
-        if worthwhile and self._engine.storage_full() and machine.data_bytes < self._snapshots.free_bytes():
+        worthwhile = machine.history.size_bytes >= limits.DISK_RECOVERY_HISTORY_BYTES_MIN
+        if worthwhile and self._engine.storage_full() and machine.contents.data_bytes() < self._snapshots.free_bytes():
             log.warning(
                 "history_compacted", revision=machine.revision, reason="no room for a snapshot that includes it"
             )

@@ -83,7 +83,7 @@ def eviction_policy(client: Client) -> str:
 async def _memory(client: Client) -> _Section:
     store = client.services.store
     return {
-        **_sizes("used_memory", store.machine.data_bytes),
+        **_sizes("used_memory", store.machine.contents.data_bytes()),
         **_resident(),
         **_sizes("maxmemory", store.data_bytes_max),
         "maxmemory_policy": eviction_policy(client),
@@ -160,7 +160,7 @@ async def _keyspace(client: Client) -> _Section:
             continue
         expiring = machine.deadlines.key_count_in(database)
         mean_ttl_ms = machine.deadlines.mean_remaining_ms(database, now_ms)
-        size_field = f",bytes={machine.database_bytes(database)}" if database else ""
+        size_field = f",bytes={machine.contents.database_bytes(database)}" if database else ""
         section[f"db{database}"] = f"keys={key_count},expires={expiring},avg_ttl={mean_ttl_ms}{size_field}"
     return section
 

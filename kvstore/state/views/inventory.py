@@ -10,6 +10,7 @@ from kvstore.model import steps
 from kvstore.model.dumps import KeyInfo, KeyType, database_of
 from kvstore.model.primitives import database_prefix
 from kvstore.state.base.records import KEY_OVERHEAD_BYTES
+from kvstore.state.effects import value_stamps
 from kvstore.state.lifetimes.expiry_deadlines import DEADLINE_BYTES, NEVER
 from kvstore.state.machine import Machine
 from kvstore.state.past import PastOverrides
@@ -67,7 +68,7 @@ def key_info_at(machine: Machine, position: Position, now_ms: int | None) -> Key
         kind = "string"
         length = len(record.value)
         lease = record.lease
-        size = KEY_OVERHEAD_BYTES + len(name) + length + machine.value_stamp_bytes(name)
+        size = KEY_OVERHEAD_BYTES + len(name) + length + value_stamps.size_bytes(machine.contents, name)
     elif table == COLLECTION:
         collection = machine.collections.get(name)
         assert collection is not None

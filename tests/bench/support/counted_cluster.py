@@ -158,7 +158,7 @@ class CountedCluster:
         self._run_until(lambda: not any(hints._pending for hints in hint_logs))
         machines = [process.node.machine for process in self._cluster.processes.values()]
         # Not `applied_index`: the property's bytecodes would count.
-        self._run_until(lambda: len({machine._contents.index for machine in machines}) == 1)
+        self._run_until(lambda: len({machine.contents.index for machine in machines}) == 1)
 
     def _run_until(self, condition: Callable[[], bool]) -> None:
         cluster = self._cluster

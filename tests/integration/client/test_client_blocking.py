@@ -129,7 +129,7 @@ def test_reads_writes_and_errors_match_the_async_client(http_server: ThreadedHtt
             return None
 
         assert wait_for(state_after_a_short_wait) == "pending"
-    assert http_server.store.machine.sessions_open == 0
+    assert len(http_server.store.machine.sessions) == 0
 
 
 @pytest.mark.parametrize("method", ["scan", "list_keys", "dump", "follow", "watch"])

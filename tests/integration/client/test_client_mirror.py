@@ -174,7 +174,7 @@ def frequent_progress(monkeypatch):
 @pytest.mark.usefixtures("frequent_progress")
 async def test_mirror_reloads_a_rebuilt_store_at_any_revision(node, kv, writes, founded_before_reconnection):
     store = node.store
-    store.machine._contents.settings[FOUNDED_MS] = 1
+    store.machine.contents.settings[FOUNDED_MS] = 1
     mirror = await kv.mirror("c/")
     for number in range(3):
         store.apply(commands.put(b"c/old%d" % number, b"old"))
@@ -186,7 +186,7 @@ async def test_mirror_reloads_a_rebuilt_store_at_any_revision(node, kv, writes, 
     store.end_watches = store.watches.close
     if not founded_before_reconnection:
         await eventually(lambda: len(store.watches) == 1)
-    store.machine._contents.settings[FOUNDED_MS] = 2
+    store.machine.contents.settings[FOUNDED_MS] = 2
 
     for number in range(writes):
         store.apply(commands.put(b"c/new%d" % number, b"new"))

@@ -187,14 +187,14 @@ def test_store_leaves_no_thread_and_no_output(capfd: pytest.CaptureFixture[str])
 
 
 def test_clients_that_never_close_do_not_block_new_ones(kv_store: InProcessStore, client: Client) -> None:
-    kv_store._node.machine._contents.settings["sessions_max"] = 4  # no command changes it
+    kv_store._node.machine.contents.settings["sessions_max"] = 4  # no command changes it
     client.put("k", "first")
 
     for _ in range(12):
         kv_store.client(timeout_s=PATIENCE_S).increment("jobs")
         kv_store.advance(6)
 
-    assert kv_store._node.machine.sessions_open == 4
+    assert len(kv_store._node.machine.sessions) == 4
     assert client.increment("jobs") == 13  # its session was evicted
 
 

@@ -278,7 +278,7 @@ class TestClientBatch:
 
         assert store.revision == 12_000
         assert max(batch_sizes) <= limits.CLIENT_BATCH_OPS_MAX
-        assert store.machine.sessions_open == 0
+        assert len(store.machine.sessions) == 0
 
     async def test_reads_that_overflow_the_batch_response_are_sent_individually(
         self, endpoint: str, store: MemoryStore, monkeypatch: pytest.MonkeyPatch

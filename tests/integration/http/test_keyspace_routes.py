@@ -141,7 +141,10 @@ async def test_usage_adds_up_to_the_stored_data(store: MemoryStore, client: Asyn
 
     usage = await client.usage(largest=1)
     assert [row[:3] for row in usage.prefixes] == [(b"__db1__::1:", 1, 25), (b"a/", 0, 2), (b"", 0, 1)]
-    assert sum(row.memory_bytes for row in usage.prefixes) == store.machine.data_bytes + store.machine.uncounted_bytes
+    assert (
+        sum(row.memory_bytes for row in usage.prefixes)
+        == store.machine.contents.data_bytes() + store.machine.contents.uncounted_bytes()
+    )
     assert [(info.key, info.type, info.length) for info in usage.largest] == [(b"a/b/c", "list", 25)]
 
     assert {row.prefix for row in (await client.usage(database=0, depth=2)).prefixes} == {b"a/b/", b"a/", b""}

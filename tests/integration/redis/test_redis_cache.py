@@ -120,7 +120,7 @@ def test_read_is_a_use_also_with_auth(store, cache, monkeypatch):
     store.client().enable_auth("of the root")
     cache.auth("of the root", "root")
 
-    index = store._node.machine.caches[2].evictable
+    index = store._node.machine.contents.caches[2].evictable
     written = index.get(b"__db2__:page:00")
     wait_for(lambda: cache.get("page:00") and index.get(b"__db2__:page:00") not in (None, written))
 

@@ -163,7 +163,7 @@ async def test_a_script_is_atomic_in_transactions_and_databases(server, redis):
     assert await redis.transaction("RPUSH q a b c d", f"EVALSHA {digest} 1 q", "SCARD q:done") == [4, "a", 1]
     taken = await asyncio.gather(*(worker(f"EVALSHA {digest} 1 q") for worker in workers))
     assert sorted(taken, key=str) == [None, "b", "c", "d"]
-    assert list(server.store.machine.names(b"", None)) == [b"__db2__:q:done"]
+    assert list(server.store.machine.contents.names(b"", None)) == [b"__db2__:q:done"]
 
 
 async def test_a_script_that_another_write_overtakes_runs_again(server, redis):

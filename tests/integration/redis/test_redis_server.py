@@ -301,7 +301,10 @@ async def test_monitoring_commands_report_true_values(node: RedisFixture) -> Non
         own = await client.client_info()
         assert await client.config_get("maxmemory") == {"maxmemory": str(node.store.data_bytes_max)}
 
-    assert (info["used_memory"], info["maxmemory"]) == (node.store.machine.data_bytes, node.store.data_bytes_max)
+    assert (info["used_memory"], info["maxmemory"]) == (
+        node.store.machine.contents.data_bytes(),
+        node.store.data_bytes_max,
+    )
     assert (info["errorstat_ERR"], info["db2"]["keys"], info["loading"]) == ({"count": errors_before + 1}, 1, 0)
     assert [own[name] for name in ("name", "db", "laddr", "flags", "omem")] == ["web", 2, f"{host}:{port}", "N", 0]
     assert own["tot-mem"] == own["qbuf"] > 0

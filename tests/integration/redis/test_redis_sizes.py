@@ -49,7 +49,7 @@ def for_each_name(template):
 
 
 def stored_names(server):
-    return {name.decode() for name in server.store.machine.names(b"", None)}
+    return {name.decode() for name in server.store.machine.contents.names(b"", None)}
 
 
 async def add_keys_of_each_type(redis):

@@ -42,7 +42,9 @@ async def test_a_restored_majority_has_the_highest_level_or_its_hold_when_it_is_
             await eventually(lambda node=server._node: node.ready() is None)
             assert server._node.machine.feature_level == (hold or LEVEL)
             await server._node.write(commands.put(b"key", b""), level=Level.QUORUM, timeout_s=PATIENCE_S)
-            await eventually(lambda node=server._node: node.machine.restored_ms)  # it counts only after the rise
+            await eventually(
+                lambda node=server._node: node.machine.contents.restored_ms
+            )  # it counts only after the rise
 
         host, port = servers[0]._protocols["http"].address
         async with AsyncClient(f"http://{host}:{port}") as client:

@@ -83,7 +83,7 @@ def test_expired_sessions_do_not_hide_a_write_that_changes_no_key(start_hosts: C
         with suppress(NotFound):
             write(cluster, "n1", b"absent", None)
         cluster.run_for(machine.settings[SESSION_WINDOW_MS] / 1_000 + 60)
-        assert machine.sessions_open == 0
+        assert len(machine.sessions) == 0
 
     for _ in range(3):  # they expire together, in one entry
         cluster.run(cluster.request("n1", lambda node: node.write(commands.open_session(), timeout_s=1.0)))

@@ -125,7 +125,7 @@ def test_watch_that_skips_an_installed_snapshot_is_noticed():
     copy = Watches._copy_changes_to_backlog
 
     def skip(watches):
-        watches._captured = max(watches._captured, watches.state.machine.compacted)
+        watches._captured = max(watches._captured, watches.state.machine.history.compacted)
         copy(watches)
 
     bug = patch.object(Watches, "_copy_changes_to_backlog", skip)

@@ -263,7 +263,7 @@ def keep_rights(original, state):
 
 
 def miscount_bytes(machine, *_):
-    machine._contents.records_bytes += 1
+    machine.contents.records_bytes += 1
 
 
 def ignore_own_term(original, *args, commit_index, own_term_committed):

@@ -117,7 +117,7 @@ def test_every_voter_has_a_key_of_another_type_after_it_was_read(cluster):
     call(cluster, lambda node: node.write(commands.atomic_batch((), [add]), timeout_s=2.0))
 
     value(cluster, near, b"set", ALL)
-    assert b"set" in cluster.node(far).machine.names(b"", None)
+    assert b"set" in cluster.node(far).machine.contents.names(b"", None)
 
 
 def retire(cluster, name):

@@ -388,7 +388,7 @@ def test_renumbered_writes_are_applied_once_after_a_crash_at_any_disk_operation(
         for name in (forgotten, leader):
             write_one(cluster, name, name.encode(), b"v")
             cluster.run_for(0.5)
-        assert running(cluster, leader).machine.hint_progress(forgotten) == (0, 0)
+        assert running(cluster, leader).machine.origins.hint_progress(forgotten) == (0, 0)
 
         isolate(cluster, forgotten)
         receipts = [write_one(cluster, forgotten, key, b"v") for key in (b"a", b"b", b"c")]

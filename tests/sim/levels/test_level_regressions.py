@@ -151,7 +151,7 @@ def test_a_node_without_its_hint_log_refuses_to_start(cluster) -> None:
 def test_a_key_that_one_replica_has_lost_is_a_divergence(cluster) -> None:
     leader, near, _ = leader_and_followers(cluster)
     write(cluster, leader, b"k", b"v", ALL)
-    running(cluster, near).machine._contents.records.remove(b"k")
+    running(cluster, near).machine.contents.records.remove(b"k")
 
     with pytest.raises(Divergence, match="different content"):
         read(cluster, leader, b"k", ALL)

@@ -312,7 +312,7 @@ def test_voter_lost_during_level_all_write_is_named_in_a_504_committed_error(clu
 
 def corrupt_record(cluster: SimCluster, name: str, key: bytes, altered: bytes) -> None:
     """Corrupt one record in the memory of `name`, as a bit flip would."""
-    records = running(cluster, name).machine._contents.records
+    records = running(cluster, name).machine.contents.records
     raw = records.get(key)
     assert raw is not None
     records.put(key, (altered, *record_of(raw)[1:], metadata(raw)[-1]))

@@ -102,7 +102,7 @@ ACTIONS = {
         client_call("change_setting", *SETTING), lambda leader, _: SETTING in leader.machine.settings.items()
     ),
     "enable auth": Action(client_call("enable_auth", "root-password"), lambda leader, _: leader.auth.enabled),
-    "compact": Action(client_call("compact", 2), lambda leader, _: leader.machine.compacted == 2),
+    "compact": Action(client_call("compact", 2), lambda leader, _: leader.machine.history.compacted == 2),
     "backup": Action(back_up),
 }
 

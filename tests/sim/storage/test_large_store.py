@@ -192,7 +192,7 @@ def test_deleted_data_counts_as_memory_until_the_running_snapshot_ends(filled_cl
 
     for number in range(KEYS):
         write(cluster, "n1", b"key%03d" % number, b"")
-    assert node.machine.size_bytes < STATE_BYTES / 4
+    assert node.machine.contents.size_bytes() < STATE_BYTES / 4
     assert node.estimated_memory_bytes > STATE_BYTES
 
     disk_responds.set()

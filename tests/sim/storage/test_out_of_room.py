@@ -107,14 +107,14 @@ def test_operations_adding_no_data_work_at_the_quota(cluster):
     put, deleted = cluster.run(cluster.call(follower, lambda node: batch_of(node, ops, timeout_s=2)))
     assert "'data_bytes_max'" in put.detail
     assert deleted.outcome == "committed"
-    assert running(cluster, leader).machine.data_bytes == 0
+    assert running(cluster, leader).machine.contents.data_bytes() == 0
 
 
 def test_alarm_fires_before_the_quota_is_reached_and_clears_afterwards(cluster):
     write(cluster, "n1", b"key", VALUE, ALL)
     node = running(cluster, "n1")
     for share, expected in ((0.5, []), (0.9, ["data_nearly_full"]), (1.0, ["data_full"]), (0.5, [])):
-        node.quota.bytes_max = int(node.machine.data_bytes / share)
+        node.quota.bytes_max = int(node.machine.contents.data_bytes() / share)
         node.quota.update_alarms()
         assert alarms(cluster, "n2") == {(code, "n1") for code in expected}
 
@@ -167,7 +167,7 @@ def test_data_size_is_unchanged_by_restart(cluster):
         write(cluster, "n1", b"key/%d" % (number % 7), None if number in (20, 39) else bytes(number * 150), ALL)
 
     node = running(cluster, "n1")
-    size = node.machine.data_bytes
+    size = node.machine.contents.data_bytes()
     records, _, _ = node.machine.range(b"", None, limit=100, bytes_max=1 << 20)
     assert size == sum(256 + len(key) + len(record.value) for key, record in records)
     assert node.compaction.taken_total
@@ -175,7 +175,7 @@ def test_data_size_is_unchanged_by_restart(cluster):
     cluster.kill("n1")
     cluster.start("n1")
     cluster.run_for(2.0)
-    assert running(cluster, "n1").machine.data_bytes == size
+    assert running(cluster, "n1").machine.contents.data_bytes() == size
 
 
 @pytest.mark.parametrize(

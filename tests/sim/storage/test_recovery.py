@@ -127,7 +127,7 @@ def recover(disk, *names, **options):
 
 
 def keys_of(state):
-    return b"".join(state.machine.names(b"", None)).decode()
+    return b"".join(state.machine.contents.names(b"", None)).decode()
 
 
 def test_longest_log_is_chosen_and_the_pending_writes_of_all_are_added(disk):
@@ -137,7 +137,7 @@ def test_longest_log_is_chosen_and_the_pending_writes_of_all_are_added(disk):
     state = recover(disk, "n1", "n2")
     assert (keys_of(state), state.log.reason) == ("abcxy", "it is the longest of the highest term")
     # Their receipts still work, and their revisions cannot be those of lost writes.
-    assert all(state.machine.hint_result(name, EPOCH, 1).revision > REVISIONS_SKIPPED for name in ("n1", "n2"))
+    assert all(state.machine.origins.result(name, EPOCH, 1).revision > REVISIONS_SKIPPED for name in ("n1", "n2"))
 
 
 def test_higher_term_wins_over_a_longer_log(disk):

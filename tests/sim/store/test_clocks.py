@@ -20,6 +20,7 @@ from kvstore.state.ordering.clock_steps import AGE_TRIM_PAUSE_MS
 from kvstore.testing.cluster import SIM_SETTINGS, SimCluster
 from kvstore.testing.loop import EPOCH_MS
 from tests.support.long_cases import long_except
+from tests.support.store.machines import stamp_of
 from tests.support.store.old_levels import old_release
 from tests.support.store.sim_levels import (
     ALL,
@@ -56,7 +57,7 @@ def leader_machine(cluster) -> Machine:
 
 
 def has_stepped(cluster) -> bool:
-    return bool(leader_machine(cluster)._contents.clock_steps.ages_from_ms)
+    return bool(leader_machine(cluster).contents.clock_steps.ages_from_ms)
 
 
 def execute(cluster, op):
@@ -238,7 +239,7 @@ def test_events_expire_after_the_pause_on_a_restored_snapshot(cluster):
     for frame in leader_machine(cluster).snapshot():
         loader.add(frame)
     copy = loader.finish()
-    assert copy.stamp_of(b"k") == leader_machine(cluster).stamp_of(b"k") < copy.get(b"k").stamp
+    assert stamp_of(copy, b"k") == stamp_of(leader_machine(cluster), b"k") < copy.get(b"k").stamp
 
     began = copy.last_stamp
     for after_ms, events in ((AGE_TRIM_PAUSE_MS - 10_000, 1), (AGE_TRIM_PAUSE_MS + 1_000, 0)):

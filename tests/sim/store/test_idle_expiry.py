@@ -43,7 +43,7 @@ def test_named_writes_at_level_one_are_accepted_again_under_a_new_leader(cluster
     leader, follower, _ = leader_and_followers(cluster)
     execute(cluster, commands.set_setting(IDEMPOTENCY_WINDOW_MS, WINDOW_S * 1000))
     for name in cluster.names:
-        running(cluster, name).machine._contents.settings[IDEMPOTENCY_KEYS_MAX] = 1  # no operation can set it
+        running(cluster, name).machine.contents.settings[IDEMPOTENCY_KEYS_MAX] = 1  # no operation can set it
 
     write_one(cluster, follower, b"key", b"1", idempotency_token=b"first")
     cluster.run_for(0.5)
@@ -70,7 +70,7 @@ def test_expiry_takes_one_entry_when_it_is_due(op):
         assert entries_within(cluster, WINDOW_S) == 0
 
         machine = running(cluster, "n1").machine
-        assert (machine.sessions_open, machine.answers_kept) == (0, 0)
+        assert (len(machine.sessions), machine.contents.count_kept_results()) == (0, 0)
 
 
 def test_store_that_is_full_of_old_events_accepts_writes_again():
@@ -82,7 +82,7 @@ def test_store_that_is_full_of_old_events_accepts_writes_again():
             commands.stream(b"orders", stream_actions.SetBounds(events=0, size=0, ms=WINDOW_S * 1000, discard=1)),
         )
         node = running(cluster, "n1")
-        node.quota.bytes_max = node.machine.data_bytes
+        node.quota.bytes_max = node.machine.contents.data_bytes()
         with pytest.raises(StorageFull):
             write(cluster, "n1", b"key", b"1")
 
@@ -112,7 +112,7 @@ def test_burst_of_idempotency_keys_expires_in_batches(monkeypatch):
 
         counts = []
         for _ in range(100 * (WINDOW_S + 2)):
-            counts.append(running(cluster, "n1").machine.answers_kept)
+            counts.append(running(cluster, "n1").machine.contents.count_kept_results())
             cluster.run_for(0.01)
 
     batches = [before - after for before, after in pairwise(counts) if after < before]

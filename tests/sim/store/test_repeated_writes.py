@@ -35,7 +35,7 @@ def nodes_of(store):
 
 def lower_bounds(store, **bounds):
     for node in nodes_of(store):
-        node.machine._contents.settings.update(bounds)
+        node.machine.contents.settings.update(bounds)
 
 
 @pytest.mark.parametrize("level", [ONE, QUORUM])
@@ -80,7 +80,7 @@ def test_burst_of_large_answers_at_one_node_is_served_and_blocks_no_other_writer
     assert all(store.cluster.run(store.cluster.call(store.followers[0], burst)))
     assert store.keys() == []
 
-    sessions = store.cluster.node(store.leader).machine._contents.sessions
+    sessions = store.cluster.node(store.leader).machine.contents.sessions
     assert store.run(call.put("k", "v", timeout_s=0.5)).version == 1
     assert sessions.bytes >= 10_000
 
@@ -93,12 +93,12 @@ def test_full_tables_are_reported_until_they_have_room_and_do_not_lock_out_the_o
     lower_bounds(store, idempotency_keys_max=1, answers_max=1, leases_max=1)
     node = store.cluster.node(store.leader)
     client = store.client()
-    assert node.machine.full_tables(node.clock.wall_ms()) == []
+    assert node.machine.contents.full_tables(node.clock.wall_ms()) == []
 
     store.run(call.put("leased", "v", ttl=3600, idempotency_key="name"))
     store.cluster.run(client.put("k", "v"))
-    assert node.machine.full_tables(node.clock.wall_ms()) == ["sessions", "idempotency keys", "leases"]
-    assert node.machine.full_tables(node.clock.wall_ms() + 700_000) == ["leases"]
+    assert node.machine.contents.full_tables(node.clock.wall_ms()) == ["sessions", "idempotency keys", "leases"]
+    assert node.machine.contents.full_tables(node.clock.wall_ms() + 700_000) == ["leases"]
 
     assert isinstance(store.run(call.put("k", "v", timeout_s=0.5)), Overloaded)
     store.run(call.change_setting("leases_max", 2_000, timeout_s=0.5))
@@ -160,7 +160,7 @@ def test_retry_of_a_result_that_holds_no_password_is_compared_with_the_current_o
     with TableStore() as store:
         store.run(call.add_user("u", None))
         assert send_named(store, SET_PASSWORD, ROTATION) == send_named(store, SET_PASSWORD, ROTATION)
-        assert store.cluster.node(store.leader).machine._contents.idempotency_keys._bytes == 0
+        assert store.cluster.node(store.leader).machine.contents.idempotency_keys._bytes == 0
         with pytest.raises(IdempotencyConflict):
             send_named(store, SET_PASSWORD, ROTATION | {"password": "another-password"})
 

@@ -176,10 +176,10 @@ def test_snapshot_install_ends_watches_that_would_have_a_gap(
     assert isinstance(reader.ended, WatchEnd)
     assert reader.ended.why == "compacted"
 
-    again = Reader(cluster, behind, b"k", prefix=False, start=node.machine.compacted + 1)
+    again = Reader(cluster, behind, b"k", prefix=False, start=node.machine.history.compacted + 1)
     cluster.run_for(1.0)
     assert [revision for revision, _, _ in again.events] == list(
-        range(node.machine.compacted + 1, node.machine.revision + 1)
+        range(node.machine.history.compacted + 1, node.machine.revision + 1)
     )
 
 

@@ -186,7 +186,7 @@ def test_a_new_worker_loads_snapshot_log_and_backlog(
 
 
 def test_diverging_worker_state_is_detected(single_node: SimClusterWithWorkers) -> None:
-    single_node.workers["n1"].replica.machine._contents.digest += 1
+    single_node.workers["n1"].replica.machine.contents.digest += 1
     with pytest.raises(NodeFailed, match="differs from the node's"):
         single_node.run_for(0.3)
 

@@ -323,7 +323,7 @@ def test_only_the_newest_locks_without_a_deadline_are_pinned_by_expire(site, key
 
     machine = site.leader.machine
     assert is_pinned(machine.deadlines.strings.get(database_prefix(1) + key.encode())) == is_among_newest(position)
-    assert load(machine.snapshot()).database_bytes(1) == machine.database_bytes(1)
+    assert load(machine.snapshot()).contents.database_bytes(1) == machine.contents.database_bytes(1)
 
 
 def test_failed_etcd_lock_leaves_the_queue_behind_the_only_older_key(site, key, others):
@@ -498,7 +498,7 @@ def test_named_transaction_is_refused_if_its_result_is_too_large_to_keep(size):
 def test_large_etcd_transaction_reads_every_value_or_is_refused(site, is_past, monkeypatch):
     for module in ("etcd.kv", "state.effects.operations"):
         monkeypatch.setattr(f"kvstore.{module}.LARGE_ANSWER_BYTES_MAX", BOUND * 1_300)
-    monkeypatch.setitem(site.leader.machine._contents.settings, settings.ANSWER_BYTES_MAX, 1_300)
+    monkeypatch.setitem(site.leader.machine.contents.settings, settings.ANSWER_BYTES_MAX, 1_300)
     value = "v" * 1_000
     revision = etcd(site, "kv/put", key=b64("k"), value=b64(value))["header"]["revision"]
     read = {"request_range": {"key": b64("k"), "revision": revision if is_past else 0}}
@@ -532,7 +532,7 @@ def test_cached_key_beyond_a_full_report_counts_as_used_at_its_next_read(site):
     for each in (*KEYS, *POSITIONS):
         redis(site, "SELECT 1", f"SET {each} v EX 60")
 
-    cache = site.leader.machine.caches[1]
+    cache = site.leader.machine.contents.caches[1]
     for reported in (BOUND, 2 * BOUND):
         assert redis(site, "SELECT 1", f"MGET {' '.join(KEYS)}") == [b"v"] * len(KEYS)
         site.cluster.run_for(0.1)

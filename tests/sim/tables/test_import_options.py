@@ -36,4 +36,4 @@ def test_imported_keys(arguments, exit_code, keys, tmp_path, monkeypatch):
 
     with TableStore() as store:
         assert store.run(f"kv import {arguments}").exit_code == exit_code
-        assert sorted(store.cluster.node(store.leader).machine.names(b"", None)) == keys
+        assert sorted(store.cluster.node(store.leader).machine.contents.names(b"", None)) == keys

@@ -139,4 +139,4 @@ def test_etcd_sees_only_strings():
         assert etcd("txn", success=[{"request_txn": nested}])["succeeded"]
         unlock = site.protocols.http(site.holder, "POST", "/v3/lock/unlock", body=json.dumps(name).encode())
         assert site.run(unlock).status == 200
-        assert list(site.cluster.node(site.leader).machine.names(b"", None)) == [b"h/hash", b"s/stream"]
+        assert list(site.cluster.node(site.leader).machine.contents.names(b"", None)) == [b"h/hash", b"s/stream"]

@@ -20,7 +20,7 @@ ONE = b"__db1__:one"
 class Growth(NamedTuple):
     """`add(n)` and `remove(n)` return the operation, or a list of them, for item `n`. Items are removed in order.
 
-    `table` is the entry of `Machine.memory_by_table` that grows. In place of an operation there can be a function of
+    `table` is the entry of `Contents.memory_by_table` that grows. In place of an operation there can be a function of
     the machine. `remove` is None if only a bound on the table removes items.
     """
 

@@ -22,8 +22,17 @@ def _apply(machine, entry):
 
 
 def _summary(machine):
-    names = ("digest", "revision", "data_bytes", "compacted", "stamp_floor", "eviction_pending")
-    return {name: getattr(machine, name) for name in names}, machine.memory_by_table(), machine.database_usage()
+    contents = machine.contents
+    return {
+        "digest": machine.digest,
+        "revision": machine.revision,
+        "data_bytes": contents.data_bytes(),
+        "compacted": machine.history.compacted,
+        "stamp_floor": contents.stamp_floor,
+        "eviction_pending": machine.eviction_pending,
+        "memory_by_table": contents.memory_by_table(),
+        "database_usage": machine.database_usage(),
+    }
 
 
 def check_replays_agree(entries, rng):

@@ -36,7 +36,7 @@ def test_lowest_cgroup_memory_limit_applies(tmp_path, cgroup, files, expected):
 async def bound_at_start(directory, data_bytes, memory=400 * MIB):
     node = SimpleNamespace(
         engine=SimpleNamespace(status=lambda: SimpleNamespace(commit_index=1), applied_index=1),
-        machine=SimpleNamespace(data_bytes=data_bytes),
+        machine=SimpleNamespace(contents=SimpleNamespace(data_bytes=lambda: data_bytes)),
         quota=SimpleNamespace(),
     )
     await set_default_bound(node, OsDisk(), str(directory), memory)

@@ -49,7 +49,7 @@ def expire_due(machine, clock_ms, count=1_000):
 
 def restore_copy(machine):
     copy = load(machine.snapshot())
-    assert (copy.digest, copy.data_bytes) == (machine.digest, machine.data_bytes)
+    assert (copy.digest, copy.contents.data_bytes()) == (machine.digest, machine.contents.data_bytes())
     assert list(copy.snapshot()) == list(machine.snapshot())
     return copy
 
@@ -67,7 +67,7 @@ def test_key_of_any_type_expires_even_after_rename(kind):
 
     assert expire_due(machine, clock_ms=1_300) == 0
     assert expire_due(machine, clock_ms=1_301) == 1
-    assert (machine.kind_of(b"new"), len(machine.deadlines), machine.data_bytes) == (None, 0, 0)
+    assert (machine.kind_of(b"new"), len(machine.deadlines), machine.contents.data_bytes()) == (None, 0, 0)
 
 
 CLEARING_OPS = {
@@ -148,7 +148,7 @@ def test_deadline_takes_at_most_100_bytes_and_is_counted():
             apply(machine, batch_op(put_step(b"session:%09d" % number, ttl_ms)), clock_ms=number)
         size = tracemalloc.get_traced_memory()[0]
         tracemalloc.stop()
-        return size, machine.data_bytes
+        return size, machine.contents.data_bytes()
 
     plain, plain_counted = filled(ttl_ms=0)
     volatile, volatile_counted = filled(ttl_ms=HOUR_MS)
@@ -274,7 +274,7 @@ def test_keys_and_unrenewed_leases_share_the_bound_of_an_expiry():
     assert expire_due(machine, 4_000) == 0
     assert [expire_due(restore_copy(machine), 4_001), len(machine)] == [4, 4]
     assert [expire_due(machine, 4_001, count=2) for _ in range(3)] == [2, 2, 0]
-    assert (len(machine.leases), len(machine.deadlines), machine.data_bytes) == (0, 0, 0)
+    assert (len(machine.leases), len(machine.deadlines), machine.contents.data_bytes()) == (0, 0, 0)
 
 
 @pytest.mark.parametrize(("level", "due_ms"), [(PUNCTUAL_OWN_LEASES - 1, 65_000), (PUNCTUAL_OWN_LEASES, 5_000)])
@@ -388,10 +388,10 @@ def test_leases_count_as_stored_data_from_the_upgrade_on():
     machine = new_machine()
     apply(machine, commands.grant(5_000))
     apply(machine, commands.grant(5_000), commands.grant(5_000), commands.revoke(2), clock_ms=0)
-    assert restore_copy(machine).data_bytes == LEASE_BYTES
+    assert restore_copy(machine).contents.data_bytes() == LEASE_BYTES
 
     apply(machine, commands.revoke(1), commands.revoke(3), clock_ms=0)
-    assert machine.data_bytes == 0
+    assert machine.contents.data_bytes() == 0
 
 
 def test_upgrade_converts_only_leases_that_certainly_belong_to_redis_keys():

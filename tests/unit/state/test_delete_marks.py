@@ -128,7 +128,7 @@ def test_mark_from_the_future_counts_as_made_at_the_step_back(op):
     apply(machine, op, at=9_000_000)
     assert supersedes(machine, ms=101)
 
-    machine._contents.step_clock((100, 0, "n1", 0))
+    machine.contents.step_clock((100, 0, "n1", 0))
     assert (supersedes(machine, ms=99), supersedes(machine, ms=101)) == (True, False)
 
 
@@ -171,7 +171,7 @@ def test_long_ranges_are_bounded_in_bytes(monkeypatch):
     monkeypatch.setattr(delete_marks, "_RANGE_MARKS_MIN", 1)
     machine = with_settings(new_machine(), tombstones_max=100)
     apply(machine, *prefix_deletes(100, b"x" * 1_274), at=100)
-    assert len(machine._contents.delete_marks) == 100 * 256 // 2_560
+    assert len(machine.contents.delete_marks) == 100 * 256 // 2_560
 
 
 def test_dropped_ranges_release_their_memory():
@@ -179,7 +179,7 @@ def test_dropped_ranges_release_their_memory():
     deletes = prefix_deletes(5_000)
     random.Random(1).shuffle(deletes)
     apply(machine, *deletes, at=100)
-    assert len(machine._contents.delete_marks._newest_range._starts) < 3 * 1_000
+    assert len(machine.contents.delete_marks._newest_range._starts) < 3 * 1_000
 
 
 def test_range_delete_and_the_next_hint_cost_the_same_among_many_ranges():

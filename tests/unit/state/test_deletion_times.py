@@ -70,7 +70,7 @@ def test_refusal_names_the_revision_that_has_the_deleted_value():
 def test_compaction_releases_the_times():
     machine = new_machine()
     with_random_changes(machine, seed=1, start_ms=1_000)
-    assert machine._contents.history.deleted_at
+    assert machine.contents.history.deleted_at
 
     apply(machine, compact(machine.revision))
-    assert not machine._contents.history.deleted_at
+    assert not machine.contents.history.deleted_at

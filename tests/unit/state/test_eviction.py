@@ -27,7 +27,7 @@ def bounded_machine(bytes_max, evict=1):
 
 
 def stored_keys(machine):
-    return [name.removeprefix(b"__db2__:") for name in machine.names(b"", None)]
+    return [name.removeprefix(b"__db2__:") for name in machine.contents.names(b"", None)]
 
 
 def test_only_exact_prefixes_name_a_database():
@@ -56,10 +56,10 @@ def test_sizes_of_databases_add_up_and_survive_a_snapshot():
         )
         write(machine, step)
 
-        sizes = [machine.database_bytes(database) for database in (1, 12)]
-        assert sum(sizes) == machine.data_bytes - machine.leases.size_bytes
+        sizes = [machine.contents.database_bytes(database) for database in (1, 12)]
+        assert sum(sizes) == machine.contents.data_bytes() - machine.leases.size_bytes
         if rng.random() < 0.1:
-            assert [load(machine.snapshot()).database_bytes(database) for database in (1, 12)] == sizes
+            assert [load(machine.snapshot()).contents.database_bytes(database) for database in (1, 12)] == sizes
 
 
 def test_keys_closest_to_expiry_are_evicted_until_the_database_fits():

@@ -44,7 +44,7 @@ def page(name, ttl_ms=TTL_MS, size=1_000):
 
 
 def stored(machine):
-    return [name.removeprefix(DB) for name in machine.names(DB, DB + b"\xff")]
+    return [name.removeprefix(DB) for name in machine.contents.names(DB, DB + b"\xff")]
 
 
 def survives_a_flood(machine):
@@ -190,14 +190,14 @@ def test_database_is_full_only_of_spared_keys():
     assert (stored(machine), machine.database_usage()[2].unevictable) == ([b"more"], 0)
 
     write(machine, page(b"larger than the bound", size=10_000))
-    assert (stored(machine), machine.database_bytes(2)) == ([], 0)
+    assert (stored(machine), machine.contents.database_bytes(2)) == ([], 0)
 
 
 def test_eviction_keeps_up_with_a_large_entry(monkeypatch):
     monkeypatch.setattr(eviction_policies, "_KEYS_EVICTED_AT_ONCE_MAX", 2)
     machine = cache()
     write(machine, *(page(b"%d" % number) for number in range(50)))
-    assert machine.database_bytes(2) < 10_000
+    assert machine.contents.database_bytes(2) < 10_000
 
 
 def test_lock_whose_time_to_live_was_a_lease_is_spared():
@@ -215,7 +215,7 @@ def test_upgrade_spares_the_locks_of_scripts_but_not_a_whole_cache_of_small_valu
     run(machine, *bound(10_000, EVICT_VOLATILE))
     write(machine, creations(KEY, b"1")["hash"], EXPIRE, guarded=[KEY])
     write(machine, *(steps.Put((DB + b"small%d" % number,), b"1", TTL_MS) for number in range(20)))
-    assert not machine.caches
+    assert not machine.contents.caches
 
     run(machine, UPGRADE)
     assert survives_a_flood(machine)
@@ -263,7 +263,7 @@ def test_member_that_keeps_loading_snapshots_evicts_the_same_keys(monkeypatch, e
         assert run(loaded, *ops) == results
         assert (machine.digest, machine.database_usage()) == (loaded.digest, loaded.database_usage())
 
-        if (index := machine.caches.get(2)) is not None and not machine.eviction_pending:
+        if (index := machine.contents.caches.get(2)) is not None and not machine.eviction_pending:
             usage = machine.database_usage()[2]
             assert len(index.evictable) + len(index.spared) == len(set(stored(machine)))
             assert usage.size < usage.bytes_max or len(index.evictable) <= 1

@@ -22,6 +22,7 @@ from tests.support.store.machines import (
     load,
     new_machine,
     small_machine,
+    stamp_of,
 )
 
 IDEMPOTENCY_KEYS_FRAME = 4  # the kind of their frames in a snapshot
@@ -72,7 +73,7 @@ def test_next_write_follows_a_late_copy_from_level_12(value, level, status):
 def test_later_copy_does_not_raise_the_stamp(value, level):
     machine = after_late_copy(value, level)
     apply_hints(machine, Origin("n2", epoch=1, previous_epoch=0, first_sequence=1), copy_at(50, value))
-    assert machine.stamp_of(b"k").ms == 30
+    assert stamp_of(machine, b"k").ms == 30
 
 
 @either_kind
@@ -150,7 +151,7 @@ def test_replaced_write_still_counts_after_its_name_has_expired():
     hand_off(machine, "n1", copy_at(30, b"first"), at=100)
     apply(machine, commands.put(b"other", b""), at=150)
 
-    assert not machine.has_idempotency_key(b"other name")
+    assert b"other name" not in machine.idempotency_keys
     assert status_of_next_write(machine, b"first") == SUPERSEDED
 
 
@@ -212,14 +213,14 @@ def test_copy_from_before_auth_was_enabled_backdates_that_of_a_user():
 def test_step_back_does_not_let_a_copy_backdate_a_write_at_quorum():
     machine = after_late_copy(b"first")
     apply(machine, commands.put(b"k", b"v"), at=40)
-    machine._contents.step_clock((25, 0, "n1", 0))
+    machine.contents.step_clock((25, 0, "n1", 0))
     assert status_of_next_write(machine, b"first") == SUPERSEDED
 
 
 def test_stamp_from_before_a_step_back_does_not_prevent_backdating():
     machine = new_machine()
     hand_off(machine, "n3", hint_put(b"k", b"v", ms=9_000, idempotency_key=b"other name"), at=9_000)
-    machine._contents.step_clock((15, 0, "n1", 0))
+    machine.contents.step_clock((15, 0, "n1", 0))
     hand_off(machine, "n1", copy_at(30, b"first"))
     assert status_of_next_write(machine, b"first") == APPLIED
 

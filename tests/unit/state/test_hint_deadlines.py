@@ -54,10 +54,10 @@ def test_deadline_counts_from_the_reading_of_its_own_entry(machine):
 def test_key_can_be_evicted_although_it_replaces_a_lock(machine):
     take = steps.Replace((KEY,), b"owner", ttl_ms=0)
     apply(machine, commands.atomic_batch([machine.guard_of(KEY)], [take]), clock_ms=0)
-    assert pins.has_pending_pin(machine._contents, KEY)
+    assert pins.has_pending_pin(machine.contents, KEY)
 
     hand_off(machine, clock_ms=0)
-    assert not pins.has_pending_pin(machine._contents, KEY)
+    assert not pins.has_pending_pin(machine.contents, KEY)
 
     for number in range(12):
         page = steps.Replace((KEY + b"%d" % number,), bytes(1_000), ttl_ms=60_000)

@@ -35,7 +35,7 @@ def after_removal(removal="deadline", **options):
     write, remove = REMOVALS[removal]
     machine = machine_with_value(write, **options)
     apply(machine, *remove, at=REMOVED_MS, clock_ms=REMOVED_MS)
-    assert (machine.get(KEY), machine.tombstone_count) == (None, 1)
+    assert (machine.get(KEY), len(machine.contents.tombstones)) == (None, 1)
     return machine
 
 
@@ -81,7 +81,7 @@ def test_value_from_before_a_step_back_of_log_time_leaves_its_capped_stamp():
 def test_dropped_tombstone_raises_the_floor_only_to_the_stamp_of_the_value():
     machine = after_removal(tombstones_max=1)
     apply(machine, commands.put(b"other", b"v"), commands.delete(b"other"))
-    assert machine.stamp_floor == Stamp(WRITTEN_MS, 0, "n1", 0)
+    assert machine.contents.stamp_floor == Stamp(WRITTEN_MS, 0, "n1", 0)
 
 
 def test_reads_of_the_past_know_when_the_key_expired():

@@ -32,6 +32,7 @@ from tests.support.store.machines import (
     hint_put,
     new_machine,
     small_machine,
+    stamp_of,
 )
 
 SUPERSEDED_RESULT = OpResult(SUPERSEDED, 0, 0)
@@ -40,7 +41,7 @@ DRIFT_MS = 1_000
 
 def hand_off(machine: Machine, *ops: Op, at: int = 0, node: str = "n2", wall_ms: int = 0) -> list[OpResult]:
     """Apply `ops` as the next hints of `node`."""
-    mark = machine.hint_progress(node)[1]
+    mark = machine.origins.hint_progress(node)[1]
     origin = Origin(node, epoch=7, previous_epoch=0, first_sequence=mark + 1, wall_ms=wall_ms)
     return apply_hints(machine, origin, *ops, at=at)
 
@@ -71,7 +72,7 @@ def test_an_older_hint_does_not_overwrite_a_newer_write() -> None:
 
         assert results == [SUPERSEDED_RESULT, SUPERSEDED_RESULT]
         assert (machine.revision, machine.digest, machine.get(b"k")) == before
-        assert machine.hint_progress("n2") == (7, 2)
+        assert machine.origins.hint_progress("n2") == (7, 2)
 
 
 def test_a_newer_hint_overwrites() -> None:
@@ -107,14 +108,14 @@ def test_a_deleted_key_is_not_resurrected_by_an_older_hint() -> None:
     apply(machine, put(b"k", b"v"), at=1_000)
     apply(machine, delete(b"k"), at=1_010)
     before = (machine.revision, machine.digest)
-    assert machine.stamp_of(b"k") == Stamp(1_010, 0, "n1", 0)
+    assert stamp_of(machine, b"k") == Stamp(1_010, 0, "n1", 0)
 
     results = hand_off(machine, hint_put(b"k", b"old", ms=1_005), hint_delete(b"k", ms=1_009), at=1_020)
     assert results == [SUPERSEDED_RESULT, SUPERSEDED_RESULT]
-    assert (machine.revision, machine.digest, machine.get(b"k"), machine.tombstone_count) == (*before, None, 1)
+    assert (machine.revision, machine.digest, machine.get(b"k"), len(machine.contents.tombstones)) == (*before, None, 1)
 
     assert hand_off(machine, hint_put(b"k", b"new", ms=1_011), at=1_020) == [OpResult(APPLIED, 3, 1)]
-    assert machine.tombstone_count == 0
+    assert len(machine.contents.tombstones) == 0
 
 
 def test_hint_below_stamp_floor_cannot_create_a_key_at_level_10() -> None:
@@ -122,7 +123,12 @@ def test_hint_below_stamp_floor_cannot_create_a_key_at_level_10() -> None:
     apply(machine, put(b"a", b""), put(b"b", b""), at=1_000)
     apply(machine, delete(b"a"), at=1_010)
     apply(machine, delete(b"b"), at=1_020)
-    assert machine.stamp_floor == machine.stamp_of(b"a") == machine.stamp_of(b"never") == Stamp(1_010, 0, "n1", 0)
+    assert (
+        machine.contents.stamp_floor
+        == stamp_of(machine, b"a")
+        == stamp_of(machine, b"never")
+        == Stamp(1_010, 0, "n1", 0)
+    )
 
     results = hand_off(
         machine,
@@ -139,7 +145,7 @@ def test_hint_below_stamp_floor_cannot_create_a_key_at_level_10() -> None:
     apply_hints(machine, origin, hint_put(b"present", b"1", ms=1_100), at=1_030)
     apply(machine, put(b"x", b""), at=1_040)
     apply(machine, delete(b"x"), delete(b"never"), at=2_000)
-    assert machine.stamp_floor > Stamp(1_100, 0, "n3", 1)
+    assert machine.contents.stamp_floor > Stamp(1_100, 0, "n3", 1)
     origin = Origin("n3", epoch=8, previous_epoch=0, first_sequence=2)
     results = apply_hints(machine, origin, hint_put(b"present", b"2", ms=1_101))
     assert results == [OpResult(APPLIED, machine.revision, 2)]
@@ -152,31 +158,31 @@ def test_dropping_a_tombstone_with_an_older_stamp_does_not_lower_the_floor() -> 
 
     # Applied later but with an older stamp, which no stamp of that key supersedes.
     hand_off(machine, hint_delete(b"b", ms=500), at=1_020)
-    assert machine.stamp_floor == Stamp(1_010, 0, "n1", 0)
+    assert machine.contents.stamp_floor == Stamp(1_010, 0, "n1", 0)
 
     apply(machine, put(b"c", b""), delete(b"c"), at=1_030)
-    assert machine.stamp_floor == Stamp(1_010, 0, "n1", 0)
+    assert machine.contents.stamp_floor == Stamp(1_010, 0, "n1", 0)
 
 
 def test_deleting_an_absent_key_takes_a_revision_and_leaves_a_tombstone() -> None:
     machine = new_machine()
     digest = machine.digest
     assert hand_off(machine, hint_delete(b"k", ms=1_000), at=1_000) == [OpResult(APPLIED, 1, 0)]
-    assert (machine.revision, machine.tombstone_count, len(machine)) == (1, 1, 0)
+    assert (machine.revision, len(machine.contents.tombstones), len(machine)) == (1, 1, 0)
     assert machine.digest != digest
-    assert machine.stamp_of(b"k") == Stamp(1_000, 0, "n2", 1)
+    assert stamp_of(machine, b"k") == Stamp(1_000, 0, "n2", 1)
 
     assert hand_off(machine, hint_put(b"k", b"old", ms=999), at=1_001, node="n3") == [SUPERSEDED_RESULT]
     assert hand_off(machine, hint_delete(b"k", ms=1_002), at=1_002) == [OpResult(APPLIED, 2, 0)]
-    assert (machine.tombstone_count, machine.stamp_of(b"k")) == (1, Stamp(1_002, 0, "n2", 2))
+    assert (len(machine.contents.tombstones), stamp_of(machine, b"k")) == (1, Stamp(1_002, 0, "n2", 2))
     assert contents_of(machine.snapshot())["tombstones"] == [[b"k", [1_002, 0, "n2", 2], 2]]
 
 
 def test_tombstones_of_hints_are_bounded_like_others() -> None:
     machine = small_machine(tombstones_max=3)
     hand_off(machine, *(hint_delete(b"%d" % number, ms=1_000 + number) for number in range(10)), at=1_000)
-    assert machine.tombstone_count == 3
-    assert machine.stamp_floor == Stamp(1_006, 0, "n2", 7)
+    assert len(machine.contents.tombstones) == 3
+    assert machine.contents.stamp_floor == Stamp(1_006, 0, "n2", 7)
 
 
 def test_hint_stamp_is_ahead_of_its_entry_by_at_most_the_drift_limit() -> None:
@@ -184,17 +190,17 @@ def test_hint_stamp_is_ahead_of_its_entry_by_at_most_the_drift_limit() -> None:
     for ms, bounded in ((5_999, 5_999), (6_000, 6_000), (6_001, 6_000), (2**60, 6_000)):
         fresh = new_machine()
         hand_off(fresh, hint_put(b"k", b"v", ms=ms), at=5_000)
-        assert fresh.stamp_of(b"k") == Stamp(bounded, 0, "n2", 1)
+        assert stamp_of(fresh, b"k") == Stamp(bounded, 0, "n2", 1)
 
     hand_off(machine, hint_put(b"past", b"v", ms=1), at=5_000)
-    assert machine.stamp_of(b"past") == Stamp(1, 0, "n2", 1)
+    assert stamp_of(machine, b"past") == Stamp(1, 0, "n2", 1)
 
 
 def test_hint_stamp_is_capped_at_its_entry_when_log_time_is_ahead_of_the_clock() -> None:
     machine = new_machine()
     apply(machine, at=9_000)
     hand_off(machine, hint_put(b"k", b"v", ms=20_000), at=5_000, wall_ms=5_000)
-    assert machine.stamp_of(b"k") == Stamp(9_000, 1, "n2", 1)
+    assert stamp_of(machine, b"k") == Stamp(9_000, 1, "n2", 1)
 
 
 def test_a_node_whose_clock_is_far_ahead_does_not_drive_log_time() -> None:
@@ -234,7 +240,7 @@ def test_client_write_is_stamped_above_every_applied_hint() -> None:
     assert machine.last_stamp == Stamp(5_900, 4, "n2", 1)
 
     assert apply(machine, put(b"k", b"later"), at=5_001) == [OpResult(APPLIED, 2, 2)]
-    assert machine.stamp_of(b"k") == machine.last_stamp == Stamp(5_900, 5, "n1", 0)
+    assert stamp_of(machine, b"k") == machine.last_stamp == Stamp(5_900, 5, "n1", 0)
 
     # So a hint stamped between the two is older than the acknowledged write.
     assert hand_off(machine, hint_put(b"k", b"between", ms=5_900, counter=4), at=5_002) == [SUPERSEDED_RESULT]
@@ -281,7 +287,7 @@ def test_one_batch_can_hold_applied_superseded_and_duplicate_hints() -> None:
         OpResult(APPLIED, before + 3, 0),
         SUPERSEDED_RESULT,
     ]
-    assert machine.hint_progress("n2") == (7, 7)
+    assert machine.origins.hint_progress("n2") == (7, 7)
 
 
 def test_per_key_digests_sum_to_the_machines_digest() -> None:
@@ -294,7 +300,7 @@ def test_per_key_digests_sum_to_the_machines_digest() -> None:
     seen = {key: machine.inspect(key) for key in (b"a", b"b", b"c", b"d", b"never")}
     assert [revision for revision, _ in seen.values()] == [4, 2, 3, 5, 0]
     assert seen[b"never"] == (0, 0)
-    marks = machine._contents.delete_marks.digest
+    marks = machine.contents.delete_marks.digest
     assert (sum(digest for _, digest in seen.values()) + marks) % 2**64 == machine.digest
 
 
@@ -389,7 +395,7 @@ def test_the_longest_name_and_the_highest_stamp_are_applied_and_restored() -> No
     machine.apply(3, 1, decode(wire.entry(*command(hint_put(b"b", b"", ms=highest, counter=highest), origin=origin))))
     apply(machine, put(b"c", b""), delete(b"nothing"))
 
-    assert machine.hint_progress(node) == (2**64 - 1, 1)
+    assert machine.origins.hint_progress(node) == (2**64 - 1, 1)
     assert len(contents_of(machine.snapshot())["origins"]) == 1
     assert (machine.revision, apply(machine, delete(b"nothing"))) == (3, [OpResult(NOT_FOUND, 3, 0)])
 
@@ -398,7 +404,7 @@ def test_equal_results_of_consecutive_hints_take_one_row() -> None:
     machine = new_machine()
     apply(machine, put(b"k", b"newer"), at=5_000)
     assert hand_off(machine, *(hint_put(b"k", b"v", ms=ms) for ms in (1, 2, 3))) == [SUPERSEDED_RESULT] * 3
-    assert list(machine._contents.origins.runs()) == [("n2", 7, 1, 3, SUPERSEDED, 0)]
+    assert list(machine.contents.origins.runs()) == [("n2", 7, 1, 3, SUPERSEDED, 0)]
 
 
 @pytest.mark.parametrize(

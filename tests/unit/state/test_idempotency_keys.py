@@ -97,7 +97,7 @@ def test_full_table_refuses_new_keys_and_keeps_old_ones() -> None:
     assert apply(machine, put(b"k", b"x")) == [OpResult(APPLIED, 3, 3)]
 
     assert apply(machine, third, at=1_100) == [OpResult(APPLIED, 4, 4)]
-    assert machine.answers_kept == 1
+    assert machine.contents.count_kept_results() == 1
 
 
 def test_idempotency_keys_and_sessions_have_separate_limits() -> None:
@@ -105,7 +105,7 @@ def test_idempotency_keys_and_sessions_have_separate_limits() -> None:
     apply(machine, (OP_OPEN_SESSION,))
     results = apply(machine, put(b"k", b"v", idempotency_token=b"once"), put(b"k", b"w", idempotency_token=(1, 1, 1)))
     assert [each.status for each in results] == [APPLIED, APPLIED]
-    assert machine.answers_kept == 2
+    assert machine.contents.count_kept_results() == 2
 
 
 def test_idempotency_key_of_a_hint_is_stored_even_when_the_table_is_full() -> None:
@@ -114,7 +114,7 @@ def test_idempotency_key_of_a_hint_is_stored_even_when_the_table_is_full() -> No
 
     hints = [hint_put(b"k", b"2", ms=1_001, idempotency_key=b"2"), hint_delete(b"k", ms=1_002, idempotency_key=b"3")]
     assert apply_hints(machine, origin(), *hints, at=1_000) == [OpResult(APPLIED, 2, 2), OpResult(APPLIED, 3, 0)]
-    assert machine.answers_kept == 3
+    assert machine.contents.count_kept_results() == 3
 
     retries = [put(b"k", b"2", idempotency_token=b"2"), delete(b"k", idempotency_token=b"3")]
     new = put(b"k", b"4", idempotency_token=b"4")
@@ -129,13 +129,13 @@ def test_write_held_by_two_nodes_under_one_idempotency_key_is_applied_once() -> 
     one = apply_hints(machine, Origin("n2", epoch=7, previous_epoch=0, first_sequence=1), hint, at=1_000)
     other = apply_hints(machine, Origin("n3", epoch=8, previous_epoch=0, first_sequence=1), copy, at=1_010)
     assert one == other == [OpResult(APPLIED, 1, 1)]
-    assert machine.hint_progress("n3") == (8, 1)
-    assert machine.hint_result("n3", epoch=8, sequence=1) == OpResult(APPLIED, 1, 0)
+    assert machine.origins.hint_progress("n3") == (8, 1)
+    assert machine.origins.result("n3", epoch=8, sequence=1) == OpResult(APPLIED, 1, 0)
 
     conflicting = hint_put(b"k", b"w", ms=1_020, idempotency_key=b"once")
     different = apply_hints(machine, Origin("n4", epoch=9, previous_epoch=0, first_sequence=1), conflicting, at=1_020)
     assert different == [CONFLICT]
-    assert machine.hint_result("n4", epoch=9, sequence=1) == CONFLICT
+    assert machine.origins.result("n4", epoch=9, sequence=1) == CONFLICT
     assert machine.revision == 1
 
 
@@ -158,8 +158,8 @@ def test_hints_and_client_writes_share_idempotency_keys() -> None:
 
     # The first request had a condition, so this one differs.
     assert results == [OpResult(NOT_FOUND, 0, 0), CONFLICT]
-    assert machine.tombstone_count == 0
-    assert machine.hint_result("n2", epoch=7, sequence=1) == OpResult(NOT_FOUND, 0, 0)
+    assert len(machine.contents.tombstones) == 0
+    assert machine.origins.result("n2", epoch=7, sequence=1) == OpResult(NOT_FOUND, 0, 0)
 
 
 def test_retry_of_a_superseded_hint_is_still_superseded() -> None:
@@ -176,9 +176,9 @@ def test_idempotency_keys_of_hints_expire_by_the_time_of_their_log_entry() -> No
     machine = small_machine(idempotency_window_ms=100, clock_drift_ms_max=1_000)
     apply_hints(machine, origin(), hint_put(b"k", b"v", ms=400, idempotency_key=b"once"), at=1_000)
     apply(machine, at=1_099)
-    assert machine.answers_kept == 1
+    assert machine.contents.count_kept_results() == 1
     apply(machine, at=1_100)
-    assert machine.answers_kept == 0
+    assert machine.contents.count_kept_results() == 0
 
 
 @pytest.mark.parametrize("keys", [5_000])
@@ -186,7 +186,7 @@ def test_keys_expire_oldest_first(keys: int) -> None:
     machine = small_machine(idempotency_window_ms=1_000)
     for number in range(keys):
         apply(machine, put(b"k", b"v", idempotency_token=b"%d" % number), at=10_000 + number)
-        assert machine.answers_kept == min(number + 1, 1_000)
+        assert machine.contents.count_kept_results() == min(number + 1, 1_000)
 
     remaining = contents_of(machine.snapshot())["idempotency_keys"]
     assert [row[0] for row in remaining] == [b"%d" % number for number in range(keys - 1_000, keys)]
@@ -213,7 +213,7 @@ def test_key_is_recognized_after_auth_is_enabled_or_disabled(first_of_user: bool
     machine = small_machine(idempotency_window_ms=100)
     first_results = apply(machine, put(b"k", b"v", idempotency_token=before), at=1_000)
 
-    assert machine.has_idempotency_key(after)
+    assert after in machine.idempotency_keys
     assert apply(machine, put(b"k", b"v", idempotency_token=after), at=1_050) == first_results
     assert apply(machine, put(b"k", b"other", idempotency_token=after), at=1_099) == [CONFLICT]
 

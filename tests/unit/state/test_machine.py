@@ -86,11 +86,11 @@ def test_a_key_that_was_deleted_starts_again_at_version_1() -> None:
     machine = machine_after(put(b"k", b"a"), put(b"k", b"b"))
     assert apply(machine, delete(b"k")) == [OpResult(APPLIED, 3, 0)]
     assert machine.get(b"k") is None
-    assert machine.tombstone_count == 1
+    assert len(machine.contents.tombstones) == 1
 
     assert apply(machine, put(b"k", b"c")) == [OpResult(APPLIED, 4, 1)]
     assert machine.get(b"k") == Record(b"c", 4, 4, 1, 0, machine.last_stamp)
-    assert machine.tombstone_count == 0
+    assert len(machine.contents.tombstones) == 0
 
 
 def test_last_change_revision_is_known_for_deleted_keys() -> None:
@@ -134,7 +134,7 @@ def test_transaction_can_compare_last_change_revision() -> None:
 def test_deleting_absent_key_uses_no_revision_or_tombstone() -> None:
     machine = machine_after(put(b"k", b"v"))
     assert apply(machine, delete(b"other")) == [OpResult(NOT_FOUND, 1, 0)]
-    assert (machine.revision, machine.tombstone_count) == (1, 0)
+    assert (machine.revision, len(machine.contents.tombstones)) == (1, 0)
     assert machine.applied_index == 3
 
 
@@ -444,7 +444,7 @@ def test_snapshot_matches_when_a_revision_drops_its_own_tombstones() -> None:
     steps = (txn_steps.Delete(b"a"), txn_steps.Delete(b"b"), txn_steps.Put(b"d", b"w", lease=0))
     apply(machine, transaction((), steps, ()))
 
-    assert (machine.compacted, machine.changes(4, 10)) == (4, [])
+    assert (machine.history.compacted, machine.changes(4, 10)) == (4, [])
     assert load(machine.snapshot()).digest == machine.digest
 
     apply(machine, put(b"d", b"x"))
@@ -497,7 +497,7 @@ def test_deletions_are_unknown_once_a_tombstone_may_be_dropped() -> None:
         apply(machine, put(key, b""))
 
     apply(machine, transaction((), [txn_steps.Delete(key) for key in (b"a", b"b", b"c")], ()))
-    assert machine.compacted == machine.revision
+    assert machine.history.compacted == machine.revision
     assert machine.deleted_at_compaction(b"", None) is None
 
     apply(machine, delete(b"d"))

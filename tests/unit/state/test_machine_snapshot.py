@@ -45,8 +45,9 @@ def test_restored_machine_equals_the_original(count: int, deleted: int) -> None:
     restored = load(frames)
 
     assert list(restored.snapshot()) == frames
-    for name in ("applied_index", "applied_term", "revision", "last_stamp", "stamp_floor", "settings", "digest"):
+    for name in ("applied_index", "applied_term", "revision", "last_stamp", "settings", "digest"):
         assert getattr(restored, name) == getattr(machine, name), name
+    assert restored.contents.stamp_floor == machine.contents.stamp_floor
     whole = machine.range(b"", None, limit=10_000, bytes_max=1 << 30)
     assert restored.range(b"", None, limit=10_000, bytes_max=1 << 30) == whole
 
@@ -351,11 +352,11 @@ def test_dropping_tombstones_at_the_limit_raises_the_stamp_floor() -> None:
     for number in (3, 5, 1):
         apply(machine, delete(b"%06d" % number))
 
-    assert machine.tombstone_count == 2
+    assert len(machine.contents.tombstones) == 2
     first_dropped = Stamp(machine.applied_index - 2, 0, "n1", 0)
-    assert machine.stamp_floor == first_dropped
+    assert machine.contents.stamp_floor == first_dropped
 
     # Tombstone age survives a restore: key 5 is dropped next, although it is not first in key order.
     for each in (machine, load(machine.snapshot())):
         apply(each, delete(b"000000"))
-        assert each.stamp_floor == Stamp(first_dropped.ms + 1, 0, "n1", 0)
+        assert each.contents.stamp_floor == Stamp(first_dropped.ms + 1, 0, "n1", 0)

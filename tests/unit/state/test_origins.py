@@ -26,14 +26,14 @@ def statuses(results: list[OpResult]) -> list[int]:
 
 def test_hints_apply_in_sequence_and_advance_the_high_water_mark() -> None:
     machine = new_machine()
-    assert machine.hint_progress("n2") == (0, 0)
+    assert machine.origins.hint_progress("n2") == (0, 0)
 
     results = apply_hints(machine, origin("n2", epoch=7, first=1), *hint_puts(2))
     assert results == [OpResult(APPLIED, 1, 1), OpResult(APPLIED, 2, 2)]
-    assert machine.hint_progress("n2") == (7, 2)
+    assert machine.origins.hint_progress("n2") == (7, 2)
 
     assert apply_hints(machine, origin("n2", epoch=7, first=3), *hint_puts(1, 3)) == [OpResult(APPLIED, 3, 3)]
-    assert machine.hint_progress("n2") == (7, 3)
+    assert machine.origins.hint_progress("n2") == (7, 3)
 
 
 def test_duplicates_are_skipped_and_rest_of_batch_applied() -> None:
@@ -43,48 +43,48 @@ def test_duplicates_are_skipped_and_rest_of_batch_applied() -> None:
 
     assert apply_hints(machine, origin("n2", epoch=7, first=1), *hint_puts(3)) == [DUPLICATE_RESULT] * 3
     assert apply_hints(machine, origin("n2", epoch=7, first=2), *hint_puts(1, 2)) == [DUPLICATE_RESULT]
-    assert (machine.revision, machine.digest, machine.hint_progress("n2")) == (*before, (7, 3))
+    assert (machine.revision, machine.digest, machine.origins.hint_progress("n2")) == (*before, (7, 3))
 
     results = apply_hints(machine, origin("n2", epoch=7, first=2), *hint_puts(4, 2))
     assert results == [DUPLICATE_RESULT, DUPLICATE_RESULT, OpResult(APPLIED, 4, 4), OpResult(APPLIED, 5, 5)]
-    assert machine.hint_progress("n2") == (7, 5)
+    assert machine.origins.hint_progress("n2") == (7, 5)
 
 
 @pytest.mark.parametrize("first", [5, 6, 2**63])
 def test_batch_after_a_sequence_gap_is_refused_with_the_last_applied_number(first: int) -> None:
     machine = new_machine()
     apply_hints(machine, origin("n2", epoch=7, first=1), *hint_puts(3))
-    before = (machine.revision, machine.digest, machine.hint_progress("n2"))
+    before = (machine.revision, machine.digest, machine.origins.hint_progress("n2"))
 
     assert apply_hints(machine, origin("n2", epoch=7, first=first), *hint_puts(2)) == [OpResult(GAP, 3, 0)] * 2
-    assert (machine.revision, machine.digest, machine.hint_progress("n2")) == before
+    assert (machine.revision, machine.digest, machine.origins.hint_progress("n2")) == before
 
 
 def test_unknown_node_must_start_at_sequence_one() -> None:
     machine = new_machine()
     assert apply_hints(machine, origin("n2", epoch=7, first=2), *hint_puts(1)) == [OpResult(GAP, 0, 0)]
     assert apply_hints(machine, origin("n2", epoch=7, previous=6, first=1), *hint_puts(1)) == [WRONG_EPOCH_RESULT]
-    assert machine.hint_progress("n2") == (0, 0)
-    assert machine.hint_result("n2", epoch=7, sequence=1) is None
+    assert machine.origins.hint_progress("n2") == (0, 0)
+    assert machine.origins.result("n2", epoch=7, sequence=1) is None
 
 
 def test_new_epoch_must_name_the_current_one() -> None:
     machine = new_machine()
     apply_hints(machine, origin("n2", epoch=7, first=1), *hint_puts(2))
-    before = (machine.revision, machine.digest, machine.hint_progress("n2"))
+    before = (machine.revision, machine.digest, machine.origins.hint_progress("n2"))
 
     for previous in (0, 6, 8):
         results = apply_hints(machine, origin("n2", epoch=8, previous=previous, first=1), *hint_puts(2))
         assert results == [WRONG_EPOCH_RESULT] * 2
     # The right predecessor, but the batch does not start at sequence 1.
     assert apply_hints(machine, origin("n2", epoch=8, previous=7, first=2), *hint_puts(1)) == [OpResult(GAP, 0, 0)]
-    assert (machine.revision, machine.digest, machine.hint_progress("n2")) == before
+    assert (machine.revision, machine.digest, machine.origins.hint_progress("n2")) == before
 
     assert statuses(apply_hints(machine, origin("n2", epoch=8, previous=7, first=1), *hint_puts(2, 3))) == [
         APPLIED,
         APPLIED,
     ]
-    assert machine.hint_progress("n2") == (8, 2)
+    assert machine.origins.hint_progress("n2") == (8, 2)
 
 
 def test_a_late_copy_of_an_older_epoch_is_never_applied_again() -> None:
@@ -92,7 +92,7 @@ def test_a_late_copy_of_an_older_epoch_is_never_applied_again() -> None:
     apply_hints(machine, origin("n2", epoch=7, first=1), *hint_puts(2))
     apply_hints(machine, origin("n2", epoch=8, previous=7, first=1), *hint_puts(1, 3))
     apply_hints(machine, origin("n2", epoch=9, previous=8, first=1), *hint_puts(1, 4))
-    before = (machine.revision, machine.digest, machine.hint_progress("n2"))
+    before = (machine.revision, machine.digest, machine.origins.hint_progress("n2"))
 
     for late in (
         origin("n2", epoch=7, first=1),
@@ -101,7 +101,7 @@ def test_a_late_copy_of_an_older_epoch_is_never_applied_again() -> None:
         origin("n2", epoch=8, previous=7, first=2),
     ):
         assert apply_hints(machine, late, *hint_puts(2)) == [WRONG_EPOCH_RESULT] * 2
-    assert (machine.revision, machine.digest, machine.hint_progress("n2")) == before
+    assert (machine.revision, machine.digest, machine.origins.hint_progress("n2")) == before
 
 
 def test_later_batches_need_not_name_the_previous_epoch() -> None:
@@ -115,13 +115,13 @@ def test_each_node_has_its_own_sequence() -> None:
     machine = new_machine()
     for node in ("n1", "n2", "n3"):
         assert statuses(apply_hints(machine, origin(node, epoch=7, first=1), *hint_puts(1))) != [DUPLICATE]
-    assert [machine.hint_progress(node) for node in ("n1", "n2", "n3")] == [(7, 1)] * 3
+    assert [machine.origins.hint_progress(node) for node in ("n1", "n2", "n3")] == [(7, 1)] * 3
 
 
 def test_an_empty_batch_begins_its_epoch() -> None:
     machine = new_machine()
     assert apply_hints(machine, origin("n2", epoch=7, first=1)) == []
-    assert machine.hint_progress("n2") == (7, 0)
+    assert machine.origins.hint_progress("n2") == (7, 0)
     assert statuses(apply_hints(machine, origin("n2", epoch=8, previous=7, first=1), *hint_puts(1))) == [APPLIED]
 
 
@@ -147,9 +147,9 @@ def test_results_are_kept_for_each_hint() -> None:
 
     for each in (machine, load(machine.snapshot())):
         for sequence, result in enumerate(results, 1):
-            assert each.hint_result("n2", 7, sequence) == OpResult(result.status, result.revision, 0)
+            assert each.origins.result("n2", 7, sequence) == OpResult(result.status, result.revision, 0)
         for node, epoch, sequence in (("n2", 7, 7), ("n2", 7, 0), ("n2", 8, 1), ("n3", 7, 1)):
-            assert each.hint_result(node, epoch, sequence) is None
+            assert each.origins.result(node, epoch, sequence) is None
 
 
 def test_consecutive_results_of_one_kind_are_stored_as_one_run() -> None:
@@ -157,7 +157,7 @@ def test_consecutive_results_of_one_kind_are_stored_as_one_run() -> None:
     for first in range(1, 301, 100):
         apply_hints(machine, origin("n2", epoch=7, first=first), *hint_puts(100, first))
     assert contents_of(machine.snapshot())["runs"] == [["n2", 7, 1, 300, APPLIED, 1]]
-    assert machine.hint_result("n2", epoch=7, sequence=250) == OpResult(APPLIED, 250, 0)
+    assert machine.origins.result("n2", epoch=7, sequence=250) == OpResult(APPLIED, 250, 0)
 
 
 @pytest.fixture
@@ -171,7 +171,7 @@ def test_results_of_earlier_epochs_are_kept_for_a_while() -> None:
     for epoch in range(1, 21):
         apply_hints(machine, origin("n2", epoch=epoch, previous=epoch - 1, first=1), *hint_puts(1, epoch))
 
-    known = [machine.hint_result("n2", epoch=epoch, sequence=1) for epoch in range(1, 21)]
+    known = [machine.origins.result("n2", epoch=epoch, sequence=1) for epoch in range(1, 21)]
     assert known == [None] * 12 + [OpResult(APPLIED, epoch, 0) for epoch in range(13, 21)]
 
 
@@ -181,7 +181,7 @@ def test_receipts_survive_a_hundred_restarts_before_handoff() -> None:
         apply_hints(machine, origin("n2", epoch=epoch, previous=epoch - 1, first=1), *hint_puts(3, 3 * epoch))
 
     for each in (machine, load(machine.snapshot())):
-        known = [each.hint_result("n2", epoch=epoch, sequence=2) for epoch in range(1, 101)]
+        known = [each.origins.result("n2", epoch=epoch, sequence=2) for epoch in range(1, 101)]
         assert known == [OpResult(APPLIED, 3 * epoch - 1, 0) for epoch in range(1, 101)]
 
 
@@ -210,9 +210,9 @@ def test_oldest_results_are_forgotten_but_high_water_marks_are_kept() -> None:
         apply_hints(machine, origin("n2", epoch=7, first=number), *hint_puts(1, number), at=1_000 + number)
         assert len(contents_of(machine.snapshot())["runs"]) <= 12
 
-    assert machine.hint_progress("n2") == (7, 100)
-    assert [machine.hint_result("n2", epoch=7, sequence=number) for number in range(1, 89)] == [None] * 88
-    assert [machine.hint_result("n2", epoch=7, sequence=number) for number in range(91, 101)] == [
+    assert machine.origins.hint_progress("n2") == (7, 100)
+    assert [machine.origins.result("n2", epoch=7, sequence=number) for number in range(1, 89)] == [None] * 88
+    assert [machine.origins.result("n2", epoch=7, sequence=number) for number in range(91, 101)] == [
         OpResult(APPLIED, 2 * number, 0) for number in range(91, 101)
     ]
     assert apply_hints(machine, origin("n2", epoch=7, first=50), *hint_puts(1, 50)) == [DUPLICATE_RESULT]
@@ -228,8 +228,8 @@ def test_the_node_that_was_silent_for_longest_is_forgotten() -> None:
     assert apply_hints(machine, origin("n2", epoch=9, previous=8, first=1), *hint_puts(1)) == [WRONG_EPOCH_RESULT]
 
     apply_hints(machine, origin("n3", epoch=7, first=1), *hint_puts(1))
-    assert [machine.hint_progress(node) for node in ("n1", "n2", "n3")] == [(7, 1), (0, 0), (7, 1)]
-    assert machine.hint_result("n2", epoch=7, sequence=1) is None
+    assert [machine.origins.hint_progress(node) for node in ("n1", "n2", "n3")] == [(7, 1), (0, 0), (7, 1)]
+    assert machine.origins.result("n2", epoch=7, sequence=1) is None
 
 
 def test_the_next_hints_of_a_forgotten_node_are_refused() -> None:
@@ -241,7 +241,7 @@ def test_the_next_hints_of_a_forgotten_node_are_refused() -> None:
 
     assert apply_hints(machine, origin("n1", epoch=8, previous=7, first=2), *hint_puts(1)) == [WRONG_EPOCH_RESULT]
     assert apply_hints(machine, origin("n1", epoch=9, previous=8, first=1), *hint_puts(1)) == [WRONG_EPOCH_RESULT]
-    assert (machine.revision, machine.digest, machine.hint_progress("n1")) == (*before, (0, 0))
+    assert (machine.revision, machine.digest, machine.origins.hint_progress("n1")) == (*before, (0, 0))
 
 
 @pytest.mark.usefixtures("few_epochs")
@@ -257,8 +257,8 @@ def test_empty_epoch_evicts_no_results_even_after_restore() -> None:
         apply_hints(each, origin("n2", epoch=11, previous=10, first=1), *hint_puts(1, 11))
 
     assert list(machine.snapshot()) == list(restored.snapshot())
-    known = [machine.hint_result("n2", epoch=epoch, sequence=1) for epoch in range(1, 12)]
-    assert known == [restored.hint_result("n2", epoch=epoch, sequence=1) for epoch in range(1, 12)]
+    known = [machine.origins.result("n2", epoch=epoch, sequence=1) for epoch in range(1, 12)]
+    assert known == [restored.origins.result("n2", epoch=epoch, sequence=1) for epoch in range(1, 12)]
     assert [each is None for each in known] == [True] * 2 + [False] * 6 + [True] + [False] * 2
 
 
@@ -275,21 +275,21 @@ def test_reused_epoch_becomes_newest_even_after_restore() -> None:
         for epoch in range(3, 10):
             apply_hints(each, origin("n2", epoch=epoch, previous=previous, first=1), *hint_puts(1, epoch))
             previous = epoch
-        assert each.hint_result("n2", epoch=2, sequence=1) is None
-        assert each.hint_result("n2", epoch=1, sequence=1) is not None
+        assert each.origins.result("n2", epoch=2, sequence=1) is None
+        assert each.origins.result("n2", epoch=1, sequence=1) is not None
 
     assert list(restored.snapshot()) == list(machine.snapshot())
 
 
 def test_oldest_epoch_distinguishes_forgotten_hints_from_unapplied_ones() -> None:
     machine = small_machine(receipt_runs_max=2)
-    assert machine.oldest_epoch("n2") == 0
+    assert machine.origins.oldest_epoch("n2") == 0
 
     for index, epoch in enumerate((7, 9, 12)):
         previous = (0, 7, 9)[index]
         apply_hints(machine, origin("n2", epoch=epoch, previous=previous, first=1), *hint_puts(1, 1 + index))
 
-    assert machine.oldest_epoch("n2") == 9
-    assert machine.last_hint("n2", 7) is None  # forgotten: below the oldest
-    assert machine.last_hint("n2", 10) is None  # never applied: above it
-    assert load(machine.snapshot()).oldest_epoch("n2") == 9
+    assert machine.origins.oldest_epoch("n2") == 9
+    assert machine.origins.last_sequence("n2", 7) is None  # forgotten: below the oldest
+    assert machine.origins.last_sequence("n2", 10) is None  # never applied: above it
+    assert load(machine.snapshot()).origins.oldest_epoch("n2") == 9

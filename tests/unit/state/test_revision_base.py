@@ -83,7 +83,7 @@ def test_leader_needs_no_user_to_commit_its_clock_and_no_client_may():
 
 
 def test_revisions_are_skipped_although_the_clock_gives_exactly_the_restored_one():
-    contents = new_machine()._contents
+    contents = new_machine().contents
     contents.revision = 5_000
     new_cluster.reset_for_new_cluster(contents)
     new_cluster.complete_restore(contents, new_cluster._EPOCH_MS + 5)

@@ -38,7 +38,7 @@ def test_session_numbers_rise_and_are_never_reused() -> None:
     assert [new_session(machine), new_session(machine)] == [1, 2]
     assert apply(machine, close_session(2), close_session(2)) == [OpResult(APPLIED, 0, 0), OpResult(NOT_FOUND, 0, 0)]
     assert new_session(machine) == 3
-    assert (machine.sessions_open, machine.revision, machine.digest) == (2, 0, 0)
+    assert (len(machine.sessions), machine.revision, machine.digest) == (2, 0, 0)
 
 
 @pytest.mark.parametrize("number", [0, 1, 2, 2**64 - 1])
@@ -54,7 +54,7 @@ def test_session_expires_exactly_at_the_end_of_its_window() -> None:
         machine = small_machine(session_window_ms=100)
         session = new_session(machine, at=1_000)
         assert apply(machine, put(b"k", b"v", idempotency_token=(session, 1, 1)), at=1_000 + late) == [expected]
-        assert machine.sessions_open == (expected.status == APPLIED)
+        assert len(machine.sessions) == (expected.status == APPLIED)
 
 
 def test_every_use_renews_a_session_even_one_that_executes_nothing() -> None:
@@ -67,7 +67,7 @@ def test_every_use_renews_a_session_even_one_that_executes_nothing() -> None:
     results = apply(machine, put(b"k", b"w", idempotency_token=(session, 2, 2)), at=1_360)
 
     assert results == [OpResult(IDEMPOTENCY_CONFLICT, 0, 0)]
-    assert machine.sessions_open == 1
+    assert len(machine.sessions) == 1
 
 
 def test_sessions_expire_in_order_of_last_use() -> None:
@@ -78,7 +78,7 @@ def test_sessions_expire_in_order_of_last_use() -> None:
 
     apply(machine, at=1_110)
 
-    assert machine.sessions_open == 1
+    assert len(machine.sessions) == 1
     assert apply(machine, put(b"k", b"v", idempotency_token=(second, 1, 1))) == EXPIRED_RESULTS
     assert apply(machine, put(b"k", b"v", idempotency_token=(first, 1, 1))) == [OpResult(APPLIED, 1, 1)]
 
@@ -87,10 +87,10 @@ def test_shortened_window_applies_from_the_next_entry() -> None:
     machine = small_machine(session_window_ms=100_000)
     new_session(machine, at=1_000)
     apply(machine, set_setting("session_window_ms", 60_000), at=61_000)
-    assert machine.sessions_open == 1
+    assert len(machine.sessions) == 1
 
     apply(machine, at=61_001)
-    assert machine.sessions_open == 0
+    assert len(machine.sessions) == 0
 
 
 def test_backward_clock_jump_neither_expires_nor_renews_sessions() -> None:
@@ -100,9 +100,9 @@ def test_backward_clock_jump_neither_expires_nor_renews_sessions() -> None:
     assert machine.last_stamp.ms == 1_000
 
     apply(machine, at=1_099)
-    assert machine.sessions_open == 1
+    assert len(machine.sessions) == 1
     apply(machine, at=1_100)
-    assert machine.sessions_open == 0
+    assert len(machine.sessions) == 0
 
 
 def test_retry_gets_the_first_result_despite_later_changes() -> None:
@@ -173,12 +173,12 @@ def test_sequence_number_below_the_session_floor_is_never_executed(result_count:
     session = new_session(machine)
     for sequence in range(1, result_count + 1):
         apply(machine, put(b"k", b"v", idempotency_token=(session, sequence, 1)))
-    assert machine.answers_kept == result_count
+    assert machine.contents.count_kept_results() == result_count
 
     floor = result_count - 1
     retry = put(b"k", b"v", idempotency_token=(session, result_count, floor))
     assert apply(machine, retry) == [OpResult(APPLIED, result_count, result_count)]
-    assert machine.answers_kept == 2
+    assert machine.contents.count_kept_results() == 2
 
     # The floor never decreases, and every sequence below it counts as answered.
     for sequence in (1, floor - 1):
@@ -220,7 +220,7 @@ def test_total_stored_results_are_bounded() -> None:
     assert apply(machine, put(b"k", b"v", idempotency_token=(one, 1, 1))) == [OpResult(APPLIED, 1, 1)]
 
     apply(machine, close_session(one))
-    assert machine.answers_kept == 0
+    assert machine.contents.count_kept_results() == 0
     assert apply(machine, put(b"k", b"w", idempotency_token=(other, 1, 1))) == [OpResult(APPLIED, 4, 4)]
 
 
@@ -237,7 +237,7 @@ def test_results_of_expired_sessions_are_freed() -> None:
 
     assert apply(machine, put(b"k", b"v", idempotency_token=(young, 1, 1)), at=1_099) == [bound_reached("answers_max")]
     assert apply(machine, put(b"k", b"v", idempotency_token=(young, 1, 1)), at=1_100)[0].status == APPLIED
-    assert machine.answers_kept == 1
+    assert machine.contents.count_kept_results() == 1
 
 
 def test_unused_session_is_evicted_for_a_new_one() -> None:
@@ -304,7 +304,7 @@ def test_high_write_rate_stays_exactly_once_with_few_results_kept() -> None:
         writes = [put(b"count/%d" % session, b"", idempotency_token=(session, floor + k, floor)) for k in range(100)]
         results = apply(machine, *writes, at=5 * entry)
         assert {result.status for result in results} == {APPLIED}
-        kept_max = max(kept_max, machine.answers_kept)
+        kept_max = max(kept_max, machine.contents.count_kept_results())
 
         for op, result in retries_by_entry.pop(entry, ()):
             repeated += 1
@@ -334,18 +334,18 @@ def test_session_keeps_its_owner_across_snapshots() -> None:
     (shared,) = apply(machine, open_session())
     written = put(b"k", b"v", idempotency_token=(mine.revision, 1, 1))
     results = apply(machine, written)
-    assert machine.session_user(3) is None
+    assert machine.sessions.user(3) is None
 
     for each in (machine, load(machine.snapshot())):
-        assert (each.session_user(mine.revision), each.session_user(shared.revision)) == ("ann", "")
-        assert each.answers_kept == 1
+        assert (each.sessions.user(mine.revision), each.sessions.user(shared.revision)) == ("ann", "")
+        assert each.contents.count_kept_results() == 1
         assert apply(each, written) == results
 
     apply(machine, put(b"k", b"v", idempotency_token=(mine.revision, 9, 9)), close_session(shared.revision))
-    assert load(machine.snapshot()).session_user(mine.revision) == "ann"
+    assert load(machine.snapshot()).sessions.user(mine.revision) == "ann"
 
     apply(machine, close_session(mine.revision))
-    assert machine.session_user(mine.revision) == ""
+    assert machine.sessions.user(mine.revision) == ""
 
 
 def test_longest_idle_session_makes_room_and_its_retry_is_not_applied() -> None:

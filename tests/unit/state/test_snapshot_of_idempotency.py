@@ -51,7 +51,7 @@ def populated_machine(rows: int = 3) -> Machine:
         apply_hints(machine, Origin(f"n{number % 5}", epoch=70, previous_epoch=0, first_sequence=1), *hints, at=at)
 
     node = "n1"
-    epoch, _ = machine.hint_progress(node)
+    epoch, _ = machine.origins.hint_progress(node)
     apply_hints(
         machine,
         Origin(node, epoch=71, previous_epoch=epoch, first_sequence=1),
@@ -90,13 +90,13 @@ def probe_responses(machine: Machine) -> list[Any]:
         apply_hints(machine, Origin("n1", 71, 70, 1), hint_put(b"i", b"v", ms=11_000), at=10_502),
         apply_hints(machine, Origin("n1", 71, 70, 3), hint_put(b"i", b"gap", ms=11_000), at=10_503),
         apply_hints(machine, Origin("n2", 70, 0, 4), hint_put(b"d1", b"below the floor", ms=2), at=10_504),
-        [machine.hint_result(node, epoch, n) for node in ("n1", "n2") for epoch in (70, 71) for n in range(6)],
-        machine.stamp_floor,
+        [machine.origins.result(node, epoch, n) for node in ("n1", "n2") for epoch in (70, 71) for n in range(6)],
+        machine.contents.stamp_floor,
     ]
 
     for at in (11_000, 11_001, 11_002, 11_500, 11_999, 12_000, 12_001, 12_500):
         apply(machine, at=at)
-        seen.append((machine.sessions_open, machine.answers_kept, machine.last_stamp))
+        seen.append((len(machine.sessions), machine.contents.count_kept_results(), machine.last_stamp))
     seen += [apply(machine, open_session()), list(machine.snapshot())]
     return seen
 
@@ -108,9 +108,12 @@ def test_restored_machine_behaves_like_the_original(rows: int) -> None:
     restored = load(frames)
 
     assert list(restored.snapshot()) == frames
-    assert (restored.sessions_open, restored.answers_kept) == (machine.sessions_open, machine.answers_kept)
+    assert (len(restored.sessions), restored.contents.count_kept_results()) == (
+        len(machine.sessions),
+        machine.contents.count_kept_results(),
+    )
     for node in ("n0", "n1", "n2", "n9"):
-        assert restored.hint_progress(node) == machine.hint_progress(node)
+        assert restored.origins.hint_progress(node) == machine.origins.hint_progress(node)
 
     results = probe_responses(machine)
     assert probe_responses(restored) == results
@@ -128,7 +131,7 @@ def test_restored_machine_does_not_reuse_session_numbers() -> None:
     machine = new_machine()
     apply(machine, open_session(), open_session(), close_session(2), close_session(1))
     restored = load(machine.snapshot())
-    assert restored.sessions_open == 0
+    assert len(restored.sessions) == 0
     assert apply(restored, open_session()) == [OpResult(APPLIED, 3, 0)]
 
 
@@ -196,7 +199,7 @@ def test_snapshot_is_unaffected_by_concurrent_changes() -> None:
             delete(b"i%d" % step),
             at=at,
         )
-        epoch, mark = machine.hint_progress("n2")
+        epoch, mark = machine.origins.hint_progress("n2")
         apply_hints(
             machine,
             Origin("n2", epoch=epoch, previous_epoch=0, first_sequence=mark + 1),
@@ -205,7 +208,7 @@ def test_snapshot_is_unaffected_by_concurrent_changes() -> None:
         )
         apply_hints(
             machine,
-            Origin("n3", epoch=100 + step, previous_epoch=machine.hint_progress("n3")[0], first_sequence=1),
+            Origin("n3", epoch=100 + step, previous_epoch=machine.origins.hint_progress("n3")[0], first_sequence=1),
             hint_delete(b"d", at),
         )
         if (frame := next(frames, None)) is not None:

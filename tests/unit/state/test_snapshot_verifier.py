@@ -104,7 +104,7 @@ def machine_with_a_large_session(level):
     machine = new_machine(level)
     apply(machine, commands.open_session("app"), commands.open_session())
     for sequence in range(1, 101):
-        machine._contents.sessions.store_result(1, sequence, 7, OpResult(APPLIED, 0, 1, word(sequence, 60_000)))
+        machine.contents.sessions.store_result(1, sequence, 7, OpResult(APPLIED, 0, 1, word(sequence, 60_000)))
     return machine
 
 
@@ -114,8 +114,8 @@ def test_large_session_is_split_over_frames():
     assert max(map(len, frames)) <= SNAPSHOT_FRAME_BYTES_MAX
 
     loaded = load(frames)
-    assert (loaded.session_user(1), loaded.answers_kept) == ("app", 100)
-    assert loaded.memory_by_table() == machine.memory_by_table()
+    assert (loaded.sessions.user(1), loaded.contents.count_kept_results()) == ("app", 100)
+    assert loaded.contents.memory_by_table() == machine.contents.memory_by_table()
     assert list(loaded.snapshot()) == frames
 
 

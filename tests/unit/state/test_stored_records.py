@@ -27,7 +27,7 @@ def machine_with_every_layout(level=9):
 
 
 def described(machine):
-    sizes = [machine.data_bytes, *map(machine.database_bytes, range(1, 16))]
+    sizes = [machine.contents.data_bytes(), *map(machine.contents.database_bytes, range(1, 16))]
     return sizes, machine.lease_keys(1), contents_of(machine.snapshot())
 
 

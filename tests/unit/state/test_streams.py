@@ -175,7 +175,7 @@ def test_idle_consumers_without_pending_events_make_room(monkeypatch, arrival, l
     assert apply_op(machine, arrival, at=9).status == status
     group = machine.streams.get(STREAM).groups[b"g"]
     assert (set(group.consumers), len(group.pending)) == (remaining, pending)
-    assert machine.data_bytes == load(machine.snapshot()).data_bytes
+    assert machine.contents.data_bytes() == load(machine.snapshot()).contents.data_bytes()
 
 
 def test_forced_claim_is_bounded_at_admission() -> None:

@@ -70,8 +70,8 @@ def test_step_back_of_log_time_caps_the_stamp_of_a_value_that_is_renewed_later()
 def test_memory_is_counted_until_the_value_is_written_again(ops, extra):
     machine = machine_after(*ops)
     (listed,), _ = inventory.page(machine, inventory.Position(b""), None, 1)
-    expected = machine_after(level=10).data_bytes + extra
-    assert machine.data_bytes == machine.database_bytes(1) == listed.memory_bytes == expected
+    expected = machine_after(level=10).contents.data_bytes() + extra
+    assert machine.contents.data_bytes() == machine.contents.database_bytes(1) == listed.memory_bytes == expected
 
 
 def test_snapshot_of_format_5_continues_as_format_6():

@@ -22,5 +22,5 @@ REMOVE_TEN = steps.Remove((b"set",), kind=steps.SET, elements=(b"a",) * 10)
     ],
 )
 def test_removal_is_charged_for_the_elements_that_earlier_steps_have_added(batch, changes):
-    estimator = Estimator(new_machine()._contents)
+    estimator = Estimator(new_machine().contents)
     assert [estimate_work(estimator, step) for step in batch] == [count * CHANGE_COST for count in changes]

@@ -76,13 +76,13 @@ def _derived_from_auth(auth: Auth) -> dict[str, object]:
 def _derived_from_machine(machine: Machine) -> dict[str, object]:
     return {
         "its digest": machine.digest,
-        "the size of its data": machine.data_bytes,
-        "the sizes of its tables": machine.memory_by_table(),
+        "the size of its data": machine.contents.data_bytes(),
+        "the sizes of its tables": machine.contents.memory_by_table(),
         "the usage of its databases": machine.database_usage(),
-        "its names in order": list(machine.names(b"", None)),
+        "its names in order": list(machine.contents.names(b"", None)),
         "its deadlines in order": list(machine.deadlines.ascending()),
         "the keys of its leases": {lease: machine.lease_keys(lease) for lease in machine.leases},
-        "the number of its stored results": machine.answers_kept,
-        "the number of its tombstones": machine.tombstone_count,
-        "the start of its history": machine.compacted,
+        "the number of its stored results": machine.contents.count_kept_results(),
+        "the number of its tombstones": len(machine.contents.tombstones),
+        "the start of its history": machine.history.compacted,
     }

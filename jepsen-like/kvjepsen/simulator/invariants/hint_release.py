@@ -23,7 +23,7 @@ class HintRelease(Observer):
         self._checked_position = opened.hints.durable_commit
 
         self._applied_index = self.node.machine.applied_index
-        self._applied: _HintNumber = self.node.machine.hint_progress(self.node.name)
+        self._applied: _HintNumber = self.node.machine.origins.hint_progress(self.node.name)
         self._durably_applied = self._applied
         # The applied hints whose entries may not be durably committed yet: (lowest possible log index, hint number).
         self._applied_in_memory: deque[tuple[int, _HintNumber]] = deque()
@@ -34,7 +34,7 @@ class HintRelease(Observer):
         if machine.applied_index == self._applied_index:
             return
 
-        applied = machine.hint_progress(self.node.name)
+        applied = machine.origins.hint_progress(self.node.name)
         if applied > self._applied:
             self._applied = applied
             self._applied_in_memory.append((self._applied_index + 1, applied))

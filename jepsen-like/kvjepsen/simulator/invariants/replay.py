@@ -69,8 +69,8 @@ class CommittedLog(NamedTuple):
 
 def _last_changes(machine: Machine, revision_before: int) -> list[Change]:
     """The changes of the last entry, including those that it has also dropped from the history."""
-    in_history = machine.changes(max(revision_before, machine.compacted), limits.REVISION_MAX)
+    in_history = machine.changes(max(revision_before, machine.history.compacted), limits.REVISION_MAX)
     return [
         Change(revision, key, record_of(after) if after else None, record_of(before) if before else None)
-        for revision, key, after, before, _ in (*machine.changes_set_aside, *in_history)
+        for revision, key, after, before, _ in (*machine.history.set_aside, *in_history)
     ]

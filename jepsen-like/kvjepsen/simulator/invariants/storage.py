@@ -237,7 +237,7 @@ class StorageRun(SimWorkload):
         rng = self._rng
         unbounded = node.quota.bytes_max
         while self._cluster.time.now < _UNTIL_S:
-            near_size = int(node.machine.data_bytes * rng.uniform(0.8, 1.3))
+            near_size = int(node.machine.contents.data_bytes() * rng.uniform(0.8, 1.3))
             node.quota.bytes_max = rng.choice((unbounded, near_size))
             low_memory_reason = "simulated" if rng.random() < 0.05 else None
             await node.low_memory.report(low_memory_reason)

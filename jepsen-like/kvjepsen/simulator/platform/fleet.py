@@ -105,12 +105,12 @@ class Hosts:
         began_s = self.now_s
         index_before = self.last_index
         committed_before = len(committed)
-        sessions_before = node.machine.sessions_open
+        sessions_before = len(node.machine.sessions)
 
         yield
 
         added = self.last_index - index_before  # committed or not
-        expired_sessions = sessions_before - node.machine.sessions_open
+        expired_sessions = sessions_before - len(node.machine.sessions)
         if added > expired_sessions or not all(map(_only_advances_log_time, committed[committed_before:])):
             raise Violation(f"a quiet fleet has added {added} entries to the log in {self.now_s - began_s:.0f} s")
 

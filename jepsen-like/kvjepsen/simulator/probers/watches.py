@@ -62,7 +62,7 @@ class WatchProber(Prober):
         prefix = self.rng.choice(_PREFIXES)
         newest = self.newest_revision()
         present = node.machine.revision
-        past = max(present - self.rng.randrange(30), node.machine.compacted)
+        past = max(present - self.rng.randrange(30), node.machine.history.compacted)
         # A client that resumes at another node may be behind that node, or ahead of it.
         start = self.rng.choice((None, present + 1, past + 1, past + 1, newest + 1))
 
@@ -114,7 +114,7 @@ class WatchProber(Prober):
 
 
 def _record_end(node: SimNode, end: WatchEnd, delivery: _Delivery) -> None:
-    if end.why != "closed" and delivery.until >= node.machine.compacted:
+    if end.why != "closed" and delivery.until >= node.machine.history.compacted:
         raise Violation(f"a watch has ended without cause: {end} at {delivery.host}, after {delivery.until}")
     if end.why != "compacted":
         delivery.until = end.revision - 1  # its client resumes there, and expects to miss nothing

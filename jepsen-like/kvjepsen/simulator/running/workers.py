@@ -135,11 +135,13 @@ class WorkersRun(Run):
     def _first_revision(self) -> int:
         """Where the history begins. It is 1 unless the cluster was restored or recovered."""
         nodes = filter(None, map(self.cluster.node, self.cluster.processes))
-        return max((node.machine.compacted for node in nodes), default=0) + 1
+        return max((node.machine.history.compacted for node in nodes), default=0) + 1
 
     async def _check_watch(self) -> None:
         machine = self._leader().machine
-        changes = [(revision, key) for revision, key, *_ in machine.changes(machine.compacted, limits.REVISION_MAX)]
+        changes = [
+            (revision, key) for revision, key, *_ in machine.changes(machine.history.compacted, limits.REVISION_MAX)
+        ]
         # Wait for the watch to catch up, unless it is wrong already.
         while len(self._watched) < len(changes) and self._watched == changes[: len(self._watched)]:
             await asyncio.sleep(0.1)

@@ -295,12 +295,12 @@ class Clients(SimWorkload):
         holder, epoch_hex, number = (write.receipt or "").split(".")
         epoch = int(epoch_hex, 16)
         sequence = int(number)
-        if machine.hint_result(holder, epoch, sequence) is not None:
+        if machine.origins.result(holder, epoch, sequence) is not None:
             return False
 
         # Only a run that has lowered these limits can displace a result.
         knobs = self._plan.knobs
-        last_epoch, last_sequence = machine.hint_progress(holder)
+        last_epoch, last_sequence = machine.origins.hint_progress(holder)
         if epoch != last_epoch:
             return RECEIPT_RUNS_MAX in knobs or "_HINT_EPOCHS_KEPT" in knobs
         return RECEIPT_RUNS_MAX in knobs and last_sequence - sequence >= knobs[RECEIPT_RUNS_MAX]

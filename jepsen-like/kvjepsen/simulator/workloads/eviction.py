@@ -93,7 +93,7 @@ class EvictionWorkload(SimWorkload):
             if machine.get(_MARKERS + name) is not None and machine.kind_of(_FULL + name) is None:
                 raise AssertionError(f"the spared key {name.decode()!r} was evicted")
 
-        if (cache := machine.caches.get(_FULL_DATABASE)) is not None:
+        if (cache := machine.contents.caches.get(_FULL_DATABASE)) is not None:
             usage = machine.database_usage()[_FULL_DATABASE]
             if usage.size >= usage.bytes_max and len(cache.evictable) != 1:  # the newest key may exceed it
                 raise AssertionError(f"a cache exceeds its bound: {usage}")

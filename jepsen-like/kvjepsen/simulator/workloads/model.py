@@ -121,8 +121,8 @@ class ModelWorkload(SimWorkload):
         history = self._pairing.history
         machines = [node.machine for node in filter(None, map(self._cluster.node, self._cluster.processes))]
         retention = Retention(
-            compacted=max((machine.compacted for machine in machines), default=math.inf),
-            has_all_tombstones=all(machine.stamp_floor == ZERO_STAMP for machine in machines),
+            compacted=max((machine.history.compacted for machine in machines), default=math.inf),
+            has_all_tombstones=all(machine.contents.stamp_floor == ZERO_STAMP for machine in machines),
         )
         result = replay.check(history, early_from_ns, retention)
         self._counts = {"model_responses": result.responses, "model_unjudged": result.unjudged}

@@ -40,7 +40,7 @@ async def test_delete_reports_other_types_and_all_types_flag_deletes_them(
     assert (await kv("delete --start s --strings-only")).out.startswith("1 key removed")
 
     fill(store, KeyPart(b"second", "string", [b"2"]))
-    store.machine._contents.settings[CHANGES_MAX] = 1
+    store.machine.contents.settings[CHANGES_MAX] = 1
     assert "use --all-types" in (await kv("delete --prefix '' --strings-only --yes", code=Exit.INVALID)).err
     assert (await kv("delete --prefix '' --all-types --dry-run")).out == "6 keys would be removed\n"
     assert await kv("delete --prefix '' --all-types --yes") == ("6 keys removed\n", "")
@@ -56,7 +56,7 @@ async def test_du_shows_databases_prefixes_and_the_largest_keys(kv, store: Memor
     assert rows[-1] == ["__db1__:celery:queue", "list", "1", "1.0", "MiB", "-"]
 
     usage = json.loads((await kv("du -o json")).out)
-    assert usage["memory_bytes"] == store.machine.data_bytes + store.machine.uncounted_bytes
+    assert usage["memory_bytes"] == store.machine.contents.data_bytes() + store.machine.contents.uncounted_bytes()
 
     await kv("settings set db1_bytes_max 8MiB")
     assert ["1", "1", "1.0", "MiB", "99%", "8.0", "MiB"] in [line.split() for line in (await kv("du")).out.splitlines()]

@@ -59,10 +59,10 @@ def test_lowering_the_history_limit_trims_it_at_once() -> None:
     machine = Machine()
     for number in range(300):
         apply(machine, put(b"%d" % number, b"v"))
-    assert machine.compacted == 0
+    assert machine.history.compacted == 0
 
     apply(machine, set_setting("history_revisions_max", 100))
-    assert (machine.compacted, machine.revision) == (200, 300)
+    assert (machine.history.compacted, machine.revision) == (200, 300)
 
 
 def test_handshake_without_a_feature_level_means_an_old_version() -> None:

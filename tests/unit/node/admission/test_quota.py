@@ -214,9 +214,9 @@ def busy_store(store):
     ],
 )
 def test_every_exemption_has_a_bound(busy_store, make_op):
-    before = busy_store.machine.data_bytes
+    before = busy_store.machine.contents.data_bytes()
     assert admitted(busy_store, make_op) > 0
-    assert busy_store.machine.data_bytes - before < 1.6 * RESERVE_BYTES
+    assert busy_store.machine.contents.data_bytes() - before < 1.6 * RESERVE_BYTES
 
 
 def test_setting_bounds_creates_no_stream_in_a_full_store(busy_store):

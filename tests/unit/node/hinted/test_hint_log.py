@@ -624,7 +624,7 @@ def test_restart_keeps_hints_pending_if_their_application_may_be_lost() -> None:
 
 def test_duplicate_of_a_remembered_write_is_not_visible() -> None:
     node = HintLogFixture(node_disk())
-    node.machine.keys.add(b"once")
+    node.machine.idempotency_keys.add(b"once")
     node.add(b"k", b"again", idempotency_key=b"once")
     assert node.log.overlay.visible_entry(node.machine, b"k") is None
     assert len(node.pending()) == 1
@@ -787,7 +787,7 @@ def test_automatic_idempotency_keys_leave_room_for_chosen_ones(scope) -> None:
 def test_retry_of_an_applied_write_needs_no_room_for_its_idempotency_key() -> None:
     node = HintLogFixture(SimDisk())
     node.machine.hint_idempotency_keys = (100, 100)
-    node.machine.keys.add(b"applied")
+    node.machine.idempotency_keys.add(b"applied")
     assert node.add(b"k", b"v", idempotency_key=b"applied").idempotency_key == b"applied"
 
 

@@ -76,7 +76,7 @@ def test_pending_write_below_the_tombstone_floor_is_visible_from_level_11(level:
     apply(machine, put(b"a", b"1"), put(b"b", b"1"), at=50)
     apply(machine, delete(b"a"), at=60)
     apply(machine, delete(b"b"), at=70)
-    assert machine.stamp_floor.ms == 60
+    assert Stamp(*machine.contents.stamp_floor).ms == 60
 
     overlay.add(b"a", pending_write(position=2, ms=55))
     overlay.add(b"never there", pending_write(position=3, ms=55))

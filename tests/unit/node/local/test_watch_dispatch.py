@@ -138,7 +138,7 @@ async def test_entry_that_compacts_its_own_changes_ends_no_current_watch(bound):
     concerned = await store.synced_watch(WatchTarget(b"cache/", prefix=True))
 
     store.apply(delete_range(b"cache/", b"cache0"), put(b"config", b"v"))
-    assert store.machine.compacted >= 10
+    assert store.machine.history.compacted >= 10
     assert [event[:2] for event in await other.changes(DISTANT_DEADLINE_S)] == [(11, b"config")]
     assert await read_until_current(concerned) == [(10, key) for key in keys]
 

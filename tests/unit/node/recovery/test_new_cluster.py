@@ -111,12 +111,12 @@ def test_restored_cluster_keeps_the_state_and_skips_its_counters_ahead(tmp_path:
     assert state.last_stamp == machine.last_stamp
 
     complete_restore(state)
-    assert state.revision == state.compacted == machine.revision + REVISIONS_SKIPPED
+    assert state.revision == state.history.compacted == machine.revision + REVISIONS_SKIPPED
     with pytest.raises(Compacted):
         state.changes(machine.revision, 10)
-    assert state.hint_progress("n2") == (7, 1)
-    assert state.hint_result("n2", 7, 1) == machine.hint_result("n2", 7, 1)
-    assert state.has_idempotency_key(b"name")
+    assert state.origins.hint_progress("n2") == (7, 1)
+    assert state.origins.result("n2", 7, 1) == machine.origins.result("n2", 7, 1)
+    assert b"name" in state.idempotency_keys
 
 
 def test_streams_resume_at_their_positions(tmp_path: Path) -> None:
@@ -340,7 +340,7 @@ def test_surviving_member_is_inspected_and_recovered_with_all_its_data(tmp_path:
     assert [state.get(key).value for key in (b"a", b"b", b"one")] == [b"committed", b"perhaps", b"applied"]
     assert state.get(b"two").value == b"pending"
     assert state.revision == 4 + REVISIONS_SKIPPED
-    assert state.hint_progress("n1") == (5, 2)
+    assert state.origins.hint_progress("n1") == (5, 2)
 
 
 def test_recovered_directory_serves_as_a_backup_until_it_is_started(tmp_path, monkeypatch, capfd) -> None:
@@ -381,7 +381,7 @@ def test_recovery_names_entries_that_it_cannot_apply_and_skips_them_on_request(t
 
     recovered = recover_state(OsDisk(), [str(tmp_path / "old")], wall_ms=2_000, skip_bad_entries=True)
     assert [each.partition(":")[0] for each in recovered.losses] == [f"log entry {index} of term 3" for index in bad]
-    assert set(recovered.machine.names(b"", None)) == {b"a", b"b", b"one", b"two"} - set(bad.values())
+    assert set(recovered.machine.contents.names(b"", None)) == {b"a", b"b", b"one", b"two"} - set(bad.values())
 
 
 def test_failed_recovery_changes_nothing(tmp_path: Path) -> None:

@@ -61,7 +61,7 @@ def recover(*arguments):
 
 def recovered_keys(vault=NO_KEYS):
     _, machine = new_cluster.verify(OsDisk(), new_cluster.backup_path(OsDisk(), "new"), vault)
-    return b"".join(machine.names(b"", None)).decode()
+    return b"".join(machine.contents.names(b"", None)).decode()
 
 
 def test_survivors_with_different_keys_of_one_number_are_combined(capfd):

@@ -68,7 +68,10 @@ async def test_full_followers_get_one_interval_before_the_history_is_dropped(com
     proposals = AsyncMock()
     snapshots = Mock(latest=lambda: None, free_bytes=lambda: 100)
     machine = Mock(
-        history_bytes=limits.DISK_RECOVERY_HISTORY_BYTES_MIN, data_bytes=1, revision=9, auth=Mock(revision=1)
+        history=Mock(size_bytes=limits.DISK_RECOVERY_HISTORY_BYTES_MIN),
+        contents=Mock(data_bytes=lambda: 1),
+        revision=9,
+        auth=Mock(revision=1),
     )
     recovery = DiskRecovery(asyncio.get_running_loop(), engine, proposals, snapshots, compaction, Mock(machine=machine))
 
