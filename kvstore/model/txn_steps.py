@@ -1,6 +1,9 @@
 """The comparisons and steps of a transaction. `kvstore.model.transactions` has their rules and results.
 
 A step that writes has the same tag as the operation with the same effect.
+
+To add a step, define a struct with a new tag here, and add it to `Step`. Then mypy names each `match` that lacks it. A
+step that writes also needs a row in tests/support/store/key_operations.py.
 """
 
 from kvstore.model import stream_actions

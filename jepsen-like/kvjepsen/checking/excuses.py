@@ -93,7 +93,7 @@ class Excuse(Enum):
     OLD_ROLE = "revoked role used at level one on a lagging node", "keeps the permissions that it last knew", _AUTH
 
     # Redis
-    LISTING = "KEYS or SCAN not checked as atomic", "`SCAN` is not atomic, nor is `KEYS` for collections"
+    LISTING = "KEYS or SCAN not checked as atomic", "`SCAN` and `KEYS` are not atomic"
     OWN_MASTER = "follower named itself as the master", "If it knows no such address, it names itself", _SENTINEL
     FORGOTTEN_DELETE = "few tombstones left out with WATCH", "a dropped tombstone can count too", _WATCH
     UNCHANGED_KEY = "EXEC aborted without a change", "Other writes that change nothing may count", _WATCH
