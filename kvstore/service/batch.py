@@ -4,6 +4,9 @@ The writes of a part share log entries, or a sync of the hint log; its reads sha
 level ALL go one by one, a few at a time, because each of them queries every voter.
 
 Operations on one key keep their order, and all others run concurrently (`kvstore.util.key_order`).
+
+That order must survive a retry of the whole batch, whose response may be lost. The retry would apply a refused write,
+but not repeat a later one that has been applied. So a refusal that may pass also goes to the later writes of its key.
 """
 
 import asyncio
@@ -54,17 +57,36 @@ async def execute_batch(store: Store, items: Sequence[BatchItem], *, timeout_s: 
             await store.check_session(session, timeout_s=batch.left_s)
 
     plan: Plan[BatchResult] = Plan(_part_limits)
+    kinds = _WriteKinds()
     async for some_items in slices.split(items):
         plan.extend(
-            [
-                (key, _READS[level], 0) if op is None else (key, _WRITES[level], op_bytes(op))
-                for key, level, op in some_items
-            ]
+            [(key, _READS[level], 0) if op is None else kinds.planned(key, level, op) for key, level, op in some_items]
         )
 
     results = await plan.run(batch.execute, batch.is_late)
     await slices.pause(len(items))
     return results
+
+
+class _WriteKinds:
+    """Keeps a write out of the part of the previous one on its key, if that might be refused while this one is not.
+
+    The limits differ by the type of a write: a full store takes deletes, for example. At level ONE, size counts too.
+    """
+
+    def __init__(self) -> None:
+        self._previous: dict[bytes, tuple[Kind, type, int]] = {}  # by key: the kind, type and size of its last write
+
+    def planned(self, key: bytes, level: Level, op: AnyPut | Delete) -> tuple[bytes, Kind, int]:
+        """The next write, as `Plan.extend` takes it."""
+        size = op_bytes(op)
+        kind = _WRITES[level]
+        if key in self._previous:
+            previous_kind, previous_type, previous_size = self._previous[key]
+            may_pass_alone = type(op) is not previous_type or (level is Level.ONE and size < previous_size)
+            kind = kind._replace(round=previous_kind.round + may_pass_alone)
+        self._previous[key] = kind, type(op), size
+        return key, kind, size
 
 
 def _part_limits(kind: Kind) -> tuple[int, int]:
@@ -81,6 +103,7 @@ class _Batch:
         self._loop = asyncio.get_running_loop()
         self._deadline = self._loop.time() + timeout_s
         self._reads_at_all = asyncio.Semaphore(limits.BATCH_ALL_READS_MAX)
+        self._refusals: dict[bytes, KvError] = {}  # by key, those that a retry may get past
         self._room = limits.BATCH_VALUES_BYTES_MAX
         """How many more bytes of values the response may hold."""
 
@@ -95,10 +118,26 @@ class _Batch:
         level = Level(part.kind.level)
         items = [self._items[position] for position in part.positions]
         if part.kind.write:
-            return await self._write([item.op for item in items if item.op is not None], level)
+            return await self._write_in_order([item.op for item in items if item.op is not None], part)
 
         keys = [item.key for item in items]
         return await (self._read_at_all(keys) if level is Level.ALL else self._read(keys, level))
+
+    async def _write_in_order(self, ops: list[AnyPut | Delete], part: Part) -> list[BatchResult]:
+        """Like `_write`, but a write gets the refusal of an earlier write of its key, and is not executed."""
+        level = Level(part.kind.level)
+        if not part.depth and not part.followers:
+            return await self._write(ops, level)
+
+        refusals = [self._refusals.get(op.key) for op in ops]
+        allowed = [op for op, refusal in zip(ops, refusals, strict=True) if refusal is None]
+        answers = iter(await self._write(allowed, level) if allowed else ())
+        results = [refusal or next(answers) for refusal in refusals]
+
+        for op, result in zip(ops, results, strict=True):
+            if isinstance(result, KvError) and result.retry_safe:
+                self._refusals[op.key] = result
+        return results
 
     async def _write(self, ops: list[AnyPut | Delete], level: Level) -> list[BatchResult]:
         await slices.take(_WRITE_ITEMS * len(ops))

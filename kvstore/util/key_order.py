@@ -22,6 +22,7 @@ class Kind(NamedTuple):
     level: str
     write: bool
     has_idempotency_key: bool = False
+    round: int = 0  # raised to keep an operation out of the part of the previous one on its key
 
 
 class Part:
@@ -112,7 +113,8 @@ class Plan[R]:
 
     def _drop_unsafe(self, part: Part, results: list[Any], *, is_late: bool) -> None:
         """Fail the operations of `part` that must not be executed (rules 3 and 4), and remove them from it."""
-        level, is_write, _ = part.kind
+        level = part.kind.level
+        is_write = part.kind.write
         for position in part.positions:
             if is_write and self._keys[position] in self._in_doubt:
                 detail = "not executed, because the outcome of an earlier write of this key in the batch is unknown"

@@ -75,6 +75,59 @@ def test_other_keys_do_not_wait():
         assert store.values()["slow"] == b"2"
 
 
+def fill_store(node, monkeypatch):
+    monkeypatch.setattr(node.quota, "bytes_max", 0)
+
+
+def allow_only_small_pending_writes(_node, monkeypatch):
+    monkeypatch.setattr(limits, "HINTS_PENDING_BYTES_MAX", 1_000)
+
+
+@pytest.mark.parametrize(
+    ("refuse_first", "ops", "last_value"),
+    [
+        (fill_store, [Put("k", "1"), Delete("k")], None),
+        (fill_store, [Put("k", "1", "one"), Delete("k", "one")], None),
+        (fill_store, [Put("k", "1", idempotency_key="a"), Delete("k", idempotency_key="b")], None),
+        (allow_only_small_pending_writes, [Put("k", "1" * 1_000, "one"), Put("k", "2", "one")], b"2"),
+    ],
+)
+def test_order_holds_if_the_response_to_a_refused_write_is_lost(monkeypatch, refuse_first, ops, last_value):
+    def lose_first_response(request, socket):
+        if not request.startswith("POST /v1/batch"):
+            return True
+        monkeypatch.undo()  # there is room for the retry
+        store.wiretap.on_response = lambda *_: True
+        socket.abort()
+        return False
+
+    with TableStore() as store:
+        store.run(call.put("k", "0"))
+        refuse_first(store.cluster.node(store.leader), monkeypatch)
+        store.wiretap.on_response = lose_first_response
+
+        results = batch(store, ops)
+        store.cluster.run_for(1)
+
+        assert [type(result) for result in results] == [WriteResult, WriteResult]
+        assert store.values().get("k") == last_value
+
+
+def test_refused_write_holds_back_only_the_later_writes_of_its_key():
+    ops = [
+        {"op": "put", "key": "k", "value": "1"},
+        *({"op": op, "key": key} for op in ("delete", "get") for key in "kl"),
+    ]
+
+    with TableStore() as store:
+        store.run(call.batch([Put("k", "0"), Put("l", "0")]))
+        store.cluster.node(store.leader).quota.bytes_max = 0
+
+        _, reply = store.http("POST", "/v1/batch", {"ops": ops})
+
+    assert [result.get("code") for result in reply["results"]] == [*["storage_full"] * 2, None, None, "key_not_found"]
+
+
 @pytest.mark.parametrize("ttl", [0.5, 0, -1, float("nan"), float("inf"), timedelta(days=100_000)])
 def test_invalid_ttl_fails_only_its_item(store, ttl):
     valid, invalid = batch(store, [Put("ada", "1", ttl=timedelta(minutes=1)), Put("bob", "1", ttl=ttl)])
