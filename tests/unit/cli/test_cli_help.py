@@ -21,6 +21,8 @@ from tests.support.cli.golden_output import check_golden
 from tests.support.commands import ROOT
 
 GOLDEN = ROOT / "tests" / "golden" / "cli"
+# One help page of each kind. The reference of the command line pins the text of all.
+LAYOUTS = ("", "cluster", "get", "member add")
 
 
 @cache
@@ -30,6 +32,11 @@ def help_of(path: str) -> str:
     return output
 
 
+@pytest.mark.parametrize("path", LAYOUTS)
+def test_help_keeps_its_layout(path: str) -> None:
+    check_golden(f"help_{(path or 'kv').replace(' ', '_')}", help_of(path))
+
+
 class TestEveryCommand:
     @pytest.mark.parametrize("path", COMMAND_TREE)
     def test_command_help_fits_a_screen(self, path: str) -> None:
@@ -37,7 +44,6 @@ class TestEveryCommand:
         lines = output.splitlines()
         assert max(map(len, lines)) <= COLUMNS
         assert len(lines) <= LINES_MAX
-        check_golden(f"help_{(path or 'kv').replace(' ', '_')}", output)
 
     @pytest.mark.parametrize("path", COMMAND_TREE)
     def test_command_help_begins_with_examples(self, path: str) -> None:
@@ -213,8 +219,8 @@ def test_reference_page_describes_every_option_or_links_to_its_description() -> 
             assert f"| `{written}` | {text} |".replace("\\", "") in sections[source].replace("\\", ""), (path, name)
 
 
-def test_every_golden_help_file_belongs_to_a_command() -> None:
-    expected = {f"help_{(path or 'kv').replace(' ', '_')}.txt" for path in COMMAND_TREE}
+def test_every_golden_help_file_is_compared() -> None:
+    expected = {f"help_{(path or 'kv').replace(' ', '_')}.txt" for path in LAYOUTS}
     topics = {f"help_topic_{topic}.txt" for topic in ("options", "exit-codes", "levels", "output")}
     assert {path.name for path in GOLDEN.glob("help_*.txt")} == expected | topics
 
