@@ -25,7 +25,7 @@ def require_no_old_nodes(roster: Roster, starting: Collection[str]) -> None:
         f"this version cannot run beside {', '.join(old)}: it needs 0.21.0 or later, at feature level {FLOOR}. "
         "Nothing was changed"
     )
-    advise(error, "to upgrade node by node, go release by release to 0.21.0, without feature_level_max")
+    advise(error, "to upgrade node by node, go through 0.21.0, without feature_level_max")
     raise advise(
         error,
         "or back up with 'kv snapshot save', and upgrade all nodes together",

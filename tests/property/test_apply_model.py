@@ -67,16 +67,13 @@ class Operators(RuleBasedStateMachine):
     @initialize(
         size=st.sampled_from([3, 3, 1, 2, 4]),
         upgrades=st.booleans(),
-        has_history=st.booleans(),
         down=st.sets(HOSTS, max_size=1),
     )
-    def install(self, size, upgrades, has_history, down):
+    def install(self, size, upgrades, down):
         self.site.after_change = self.check_host
         self.site.create(size)
         if upgrades:
             self.site.run_version("0.9.0", LEVEL - 1)
-        if not has_history:
-            self.site.forget_history(self.site.path)
         self.site.copy("second")
         self.site.lose(*down)
 

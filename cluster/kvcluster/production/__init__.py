@@ -9,7 +9,6 @@ installer   runs on a host, from the bundle
 members     adds and removes members of the running cluster
 apply       makes the hosts match the directory, through `ssh`; `upgrade` chooses the software
 adopt       updates or rebuilds the directory from the hosts
-takeover    derives the history of what versions before 0.13 have installed
 
 May import the rest of `kvcluster`, and `kvstore`.
 """

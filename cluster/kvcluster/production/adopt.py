@@ -11,20 +11,21 @@ directory that was rebuilt by mistake must not make the real one outdated.
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from kvcluster import limits
-from kvcluster.production import entries, takeover
+from kvcluster.production import entries
 from kvcluster.production.directory import PLAN_FILE, Directory
-from kvcluster.production.installer import InstallError
+from kvcluster.production.installer import InstallError, guards
 from kvcluster.production.installer.history import CLUSTER, Entries, History, changes_between, with_changes
+from kvcluster.production.installer.installation import setting_text
 from kvcluster.production.installer.manifest import HISTORY_FILE
-from kvcluster.production.installer.node import Inventory
+from kvcluster.production.installer.node import DEFAULT_BACKUP_DIR, Inventory
 from kvcluster.production.installer.probe import member_hosts, split_address
 from kvcluster.production.installer.system import Report
-from kvcluster.production.plan import Member, Plan
+from kvcluster.production.plan import AUDIT_LOG_OFF, RESERVED_SETTINGS, Member, Origin, Plan
 from kvcluster.production.ssh import Host, Hosts
 from kvcluster.production.wheel import Software
 from kvstore.config import summary
@@ -34,6 +35,8 @@ from kvstore.util.file_status import exists
 
 # The kinds of entries that a restore changes.
 _RESTORED: Final = (CLUSTER, "member", "setting", "certificate")
+# Marks a member whose host could not be read.
+_UNKNOWN_DATA_ID: Final = "unknown"
 
 
 class Adopted(NamedTuple):
@@ -49,8 +52,9 @@ def adopt(path: Path, addresses: Sequence[str], hosts: Hosts, report: Report) ->
     """
     survey = _Survey(hosts, report)
     survey.start_at(addresses)
+    survey.require_history()
     if exists(path / PLAN_FILE) or exists(path / HISTORY_FILE):
-        history = survey.history()
+        history = survey.recorded()
         token = survey.own_nodes()[0].inventory.token
         directory = Directory.open_for_update(path, history, token)
     else:
@@ -104,7 +108,7 @@ class _Survey:
                 self._report(str(error))
 
     def _known_members(self) -> set[tuple[str, str]]:
-        """The name and address of each member: from the histories or, before 0.13, from the nodes' settings."""
+        """The name and address of each member: from the histories or, if those were deleted, from the settings."""
         if recorded := self.recorded():
             return {(name, member.host) for name, member in entries.to_members(recorded.entries()).items()}
         return {member for node in self.own_nodes() for member in member_hosts(node.inventory.settings).items()}
@@ -122,12 +126,16 @@ class _Survey:
         """The merged histories of the hosts."""
         return History(generation for node in self.own_nodes() for generation in node.inventory.history.generations)
 
-    def history(self) -> History:
-        """Like `recorded`, but with what versions before 0.13 have installed."""
-        inventories = {node.name: node.inventory for node in self.own_nodes()}
-        if recorded := self.recorded():
-            return recorded | takeover.unrecorded_changes(recorded, inventories)
-        return takeover.history_of(inventories)
+    def require_history(self) -> None:
+        """Raises InstallError unless a host has recorded the plan."""
+        for node in self.own_nodes():
+            if node.inventory.from_old_installer:
+                raise guards.old_installer_error(node.name)
+        if not self.recorded():
+            raise InstallError(
+                "no host that ssh reaches has the history of the plan. Nothing was changed. To record it again, run "
+                "'kv cluster apply' in a current copy of the directory"
+            )
 
 
 def _hosts_of(view: ClusterView) -> dict[str, str]:
@@ -144,6 +152,28 @@ def _only_node(host: Host) -> str:
             f"{host.address} has the nodes {', '.join(names)}; choose one as NAME={host.address}", exit_code=2
         )
     return names[0]
+
+
+def _add_installed_member(plan: Plan, name: str, found: Inventory) -> None:
+    """Put an installed member into `plan`, with the settings in which it differs from the plan."""
+    assert found.data_id
+    # Not "first": on a host that has lost its data, such a bundle would start an empty cluster.
+    origin: Origin = "join" if "join" in found.settings else "restore"
+    host, _ = split_address(found.settings["advertise"])
+    member = Member(host, origin, found.data_id)
+    plan.members[name] = member
+    member.settings = _chosen_settings(found.settings, plan.node_settings(name))
+
+
+def _chosen_settings(installed: dict[str, Any], defaults: dict[str, Any]) -> dict[str, str]:
+    """The settings that the operator has chosen: those of `installed` that differ from `defaults`."""
+    # A node whose audit log is off has no such setting, so on both sides a missing one counts as "off".
+    defaults = {"backup_dir": DEFAULT_BACKUP_DIR, "audit_log": AUDIT_LOG_OFF} | defaults
+    return {
+        name: setting_text(value)
+        for name, value in ({"audit_log": AUDIT_LOG_OFF} | installed).items()
+        if name not in RESERVED_SETTINGS and value != defaults.get(name)
+    }
 
 
 class _Adoption:
@@ -176,7 +206,7 @@ class _Adoption:
         }
         has_new_ca = any(issuer != self._signer.subject for issuer in issuers)
         for name, member in directory.plan.members.items():
-            needs_its_host = has_new_ca or member.data_id == takeover.UNKNOWN_DATA_ID
+            needs_its_host = has_new_ca or member.data_id == _UNKNOWN_DATA_ID
             if needs_its_host and name not in members:
                 self._report(
                     f"{name} was not adopted. Repeat this command when it is back, or: kv cluster replace {name}"
@@ -202,7 +232,7 @@ class _Adoption:
     def _update(self, view: ClusterView | None) -> None:
         """Rewrite the directory, and make the members trust its CA. Without a `view`, only the hosts are consulted."""
         directory = self._directory
-        history = self._survey.history()
+        history = self._survey.recorded()
         wanted, token = self._without_pending_restore(history)
         kept_changes = self._changes_to_keep(history, wanted)
         wanted = with_changes(wanted, kept_changes)
@@ -220,11 +250,8 @@ class _Adoption:
         plan = entries.to_plan(wanted, token)
         self._complete_members(plan, view)
         plan.check()
-        if self._survey.recorded():  # before 0.13, only the directory knew of an upgrade
-            directory.state.upgrade = entries.to_upgrade(wanted)
-            directory.previous_software = self._previous_software(entries.previous_software(history))
-        elif directory.previous_software is None:
-            directory.state.upgrade = "none"  # a hold on the hosts has become a setting of the plan
+        directory.state.upgrade = entries.to_upgrade(wanted)
+        directory.previous_software = self._previous_software(entries.previous_software(history))
         self._replace_plan(plan, view)
 
         directory.set_authorities(entries.to_authorities(wanted))
@@ -302,12 +329,12 @@ class _Adoption:
                 if member.name not in plan.members:
                     plan.members[member.name] = Member(hosts[member.name], "join")
                     if member.voter or member.reachable:  # otherwise it has been added, and not yet installed
-                        plan.members[member.name].data_id = takeover.UNKNOWN_DATA_ID
+                        plan.members[member.name].data_id = _UNKNOWN_DATA_ID
 
         voting = {member.name for member in view.members if member.voter and member.reachable} if view else set()
         for name, node in self._installed_members(plan).items():
-            if plan.members[name].data_id == takeover.UNKNOWN_DATA_ID:
-                takeover.add_member(plan, name, node.inventory)
+            if plan.members[name].data_id == _UNKNOWN_DATA_ID:
+                _add_installed_member(plan, name, node.inventory)
             elif name in voting and node.inventory.data_id:  # two copies may have added it, each with another id
                 plan.members[name].data_id = node.inventory.data_id
 
@@ -369,7 +396,7 @@ class _Adoption:
 
     def _report_changes(self) -> None:
         directory = self._directory
-        history = self._survey.history()
+        history = self._survey.recorded()
         new = directory.entries()
         if new[CLUSTER] != history.entries()[CLUSTER]:
             self._report("warning: another copy has begun a restore that no host has installed; this copy cancels it")

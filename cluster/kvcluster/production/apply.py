@@ -21,7 +21,7 @@ from typing import NamedTuple
 import msgspec
 
 from kvcluster import limits
-from kvcluster.production import entries, takeover, upgrade
+from kvcluster.production import entries, upgrade
 from kvcluster.production.directory import HOLD_SETTING, Directory
 from kvcluster.production.installer import InstallError, guards
 from kvcluster.production.installer.history import History
@@ -82,6 +82,7 @@ class _Run:
 
     def run(self, hosts: Hosts) -> None:
         self._connect(hosts)
+        self._check_installers()
         self._check_history()
         # A restore needs every host from the start. Other changes are first applied to those that can be reached.
         has_pending_restore = self._restores() and self._state.restore is not None
@@ -247,6 +248,11 @@ class _Run:
         """The merged histories of the hosts."""
         return History(generation for history in self._histories.values() for generation in history.generations)
 
+    def _check_installers(self) -> None:
+        for name, inventory in self._inventories.items():
+            if inventory.from_old_installer:
+                raise guards.old_installer_error(name)
+
     def _check_history(self) -> None:
         """Refuse an outdated copy, also with --force: updating it is always possible, and loses nothing."""
         own = self._directory.history
@@ -255,20 +261,6 @@ class _Run:
             changes = entries.describe(entries.common_base(own, recorded), recorded.entries())
             generations = f"it is based on generation {len(own & recorded)}, and the hosts have {len(recorded)}"
             raise self._outdated(generations + changes, ahead)
-
-        members = {
-            name: inventory
-            for name, inventory in self._inventories.items()
-            if inventory.is_member(self._directory.plan.token)
-        }
-        # Hosts that were installed before 0.13 have recorded no history.
-        if members and not recorded and (changes := takeover.later_changes(own, members)):
-            raise self._outdated(f"the hosts were changed later{changes}")
-
-        planned = own.extended_to(self._directory.entries())
-        if recorded and (unrecorded := takeover.unrecorded_changes(planned, members)):
-            changes = entries.describe(planned.entries(), (planned | unrecorded).entries())
-            raise self._outdated(f"the hosts were changed without a generation, as by a kv before 0.13{changes}")
 
     def _outdated(self, difference: str, nodes: Sequence[str] = ()) -> InstallError:
         """The error for an outdated directory. It suggests adopting `nodes`; by default, those with their data."""

@@ -1,7 +1,4 @@
-"""What the operator's directory records about its hosts, and about changes that are not finished.
-
-It is kept apart from the plan, whose format 0.11 can read too.
-"""
+"""What the operator's directory records about its hosts, and about changes that are not finished."""
 
 from typing import Final, Literal
 

@@ -46,7 +46,7 @@ def require_previous_release(observed: Observed) -> None:
     if reasons:
         raise InstallError(
             f"{reasons[0]}, and this version needs 0.21.0 or later, at feature level {FLOOR}. Nothing was changed.\n"
-            "Either upgrade release by release to 0.21.0: run 'kv cluster apply --finalize' with each, and then "
+            "Either go through 0.21.0: run 'kv cluster apply --finalize' with that version, and then "
             "repeat this command.\n"
             "Or back up, stop all nodes and upgrade them together, which a restore does. Stop the applications, wait "
             "until 'kv status' shows no pending writes, and run: kv snapshot save FILE; kv cluster restore FILE; "

@@ -210,11 +210,8 @@ def test_an_older_kv_downgrades_no_host(site: ModelSite) -> None:
     assert site.apply("this kv is older") == ""
 
 
-@pytest.mark.parametrize("has_history", long_except([True, False], [True]))
-def test_adoption_finds_the_plan_and_replaces_the_ca_only_in_safe_steps(site: ModelSite, has_history: bool) -> None:
+def test_adoption_finds_the_plan_and_replaces_the_ca_only_in_safe_steps(site: ModelSite) -> None:
     site.create(3, "backup_dir=/mnt/backups", "kv2:workers=2", "kv3:audit_log=off")
-    if not has_history:
-        site.forget_history()
     lost = site.open().plan
 
     site.path = site.path.with_name("new")
@@ -224,8 +221,6 @@ def test_adoption_finds_the_plan_and_replaces_the_ca_only_in_safe_steps(site: Mo
 
     site.hosts["kv3"].reachable = True
     directory = site.adopt("kv2")
-    for member in lost.members.values():
-        member.origin = "first" if has_history else "restore"
     assert directory.plan == lost
 
     directory.drop_old_authorities()
@@ -293,8 +288,7 @@ def test_another_copy_keeps_a_hold_and_can_roll_back(site: ModelSite) -> None:
     assert site.hosts["kv1"].installed.wheel_digest == old_wheel
 
 
-@pytest.mark.parametrize("has_history", long_except([True, False], [True]))
-def test_a_dropped_ca_does_not_return(site: ModelSite, has_history: bool) -> None:
+def test_a_dropped_ca_does_not_return(site: ModelSite) -> None:
     site.create(3)
     lost = site.open()
 
@@ -309,8 +303,6 @@ def test_a_dropped_ca_does_not_return(site: ModelSite, has_history: bool) -> Non
     with pytest.raises(PlanError, match="which was dropped"):
         site.apply(force=True)
 
-    if not has_history:
-        site.forget_history(lost.path, copy_with_both_cas)
     site.path = lost.path
     site.apply("is out of date", force=True)
     with pytest.raises(InstallError, match="has been replaced"):
@@ -323,29 +315,22 @@ def test_a_dropped_ca_does_not_return(site: ModelSite, has_history: bool) -> Non
     assert not any(lost.authorities()[0].pem in host.installed.ca for host in site.hosts.values())
 
 
-@pytest.mark.parametrize("version", ["0.11", "0.12"])
-def test_only_a_current_copy_takes_over_hosts_without_a_history(site: ModelSite, version: str) -> None:
-    site.create(1)
+def test_hosts_that_have_lost_their_history_are_adopted_once_it_is_recorded_again(site: ModelSite) -> None:
+    site.create(1, "workers=2")
+    site.forget_history()
     current = site.path
-    old = site.copy()
+    rebuilt = site.path.with_name("new")
 
-    if version == "0.11":
-        site.renew()
-    site.set("workers=2")
-    site.apply()
-    site.set("backup_keep=5")
-    site.forget_history(current, old)
-    if version == "0.11":
-        site.hosts["kv1"].written_s = 0.0
-
-    site.path = old
-    site.set("slow_request_ms=900")
-    assert site.apply(r"workers: \(none\) -> 2") == ""
-    assert site.adopt("kv1").plan.settings == {"workers": "2", "slow_request_ms": "900"}
-    site.apply(dry_run=True)
+    site.path = rebuilt
+    with pytest.raises(InstallError, match="run 'kv cluster apply' in a current copy"):
+        site.adopt("kv1")
+    assert not rebuilt.exists()
 
     site.path = current
-    assert site.apply() == "activate kv1"
+    assert site.apply() == ""
+
+    site.path = rebuilt
+    assert site.adopt("kv1").plan.settings == {"workers": "2"}
 
 
 def hold_upgrade(site: ModelSite, *settings: str) -> None:
@@ -400,53 +385,9 @@ def test_hold_does_not_lift_the_hold_of_a_setting(site: ModelSite) -> None:
     assert site.apply("would let it rise", request="hold") == ""
 
 
-@pytest.mark.parametrize("change", long_except(["renew", "workers=1", "workers=", "kv2:backup_keep=5"], ["workers=1"]))
-def test_an_old_copy_does_not_undo_what_0_12_has_changed_after_a_rollback(site: ModelSite, change: str) -> None:
-    hold_upgrade(site, "workers=2")
-    site.apply(request="rollback")
-    old = site.copy()
-
-    with site.old_kv():
-        if change == "renew":
-            site.renew()
-        else:
-            site.set(change)
-        site.apply()
-    site.apply(dry_run=True)
-    current = site.open()
-
-    site.path = old
-    site.set("slow_request_ms=900")
-    assert site.apply("changed without a generation", force=True) == ""
-
-    site.adopt("kv1")
-    site.apply(request="upgrade")
-    assert site.open().certificates() == current.certificates()
-    current.plan.change_settings(["slow_request_ms=900"])
-    assert site.open().plan == current.plan
-
-
-def test_a_ca_that_0_12_has_dropped_after_a_rollback_does_not_return(site: ModelSite) -> None:
-    site.create(1)
-    old = site.copy()
-
-    with site.old_kv():
-        authority.make_ca(site.path / "ca", force=True)
-        site.renew()
-        site.apply(force=True)
-
-    site.path = old
-    site.apply("CA .*: dropped", force=True)
-    with pytest.raises(InstallError, match="has been replaced"):
-        site.adopt("kv1")
-
-
-@pytest.mark.parametrize("has_history", long_except([True, False], [True]))
 @pytest.mark.parametrize("updates", [True, False])
-def test_a_rebuilt_directory_locks_out_no_copy_before_it_is_applied(site: ModelSite, has_history, updates) -> None:
+def test_a_rebuilt_directory_locks_out_no_copy_before_it_is_applied(site: ModelSite, updates) -> None:
     site.create(1)
-    if not has_history:
-        site.forget_history(site.path)
     real = site.path
     rebuilt = site.path.with_name("new")
 

@@ -4,11 +4,12 @@ from pathlib import Path
 
 import pytest
 
+from kvcluster.production.installer import InstallError
 from kvstore.model.features import FLOOR, LEVEL
 from tests.support.cluster.model_hosts import ModelSite, software
 
 OLD = FLOOR - 1
-BOTH_WAYS = r"(?s)Nothing was changed.*release by release to 0\.21\.0.*kv cluster restore FILE"
+BOTH_WAYS = r"(?s)Nothing was changed.*go through 0\.21\.0.*kv cluster restore FILE"
 
 
 @pytest.fixture
@@ -73,6 +74,23 @@ def test_old_hosts_are_refused_untouched_until_they_have_gone_through_0_21(site,
     as_0_21(site, request="finalize")
     site.apply()
     assert (site.open().feature_level(), site.outages) == (LEVEL, [])
+
+
+@pytest.mark.parametrize("restores", [False, True])
+def test_hosts_of_an_installer_without_a_history_are_refused_untouched(site, restores):
+    site.create(3)
+    site.run_version("0.12.0", 9)
+    site.forget_history(site.path)
+    for host in site.hosts.values():
+        host.installed = host.installed._replace(from_old_installer=True)
+    if restores:
+        site.restore()
+    before = everything(site)
+
+    assert site.apply("upgrade to 0.21.0 with a full stop", force=True, replace_data=True) == ""
+    with pytest.raises(InstallError, match="with a full stop"):
+        site.adopt("kv1")
+    assert everything(site) == before
 
 
 def test_old_hosts_are_refused_while_their_nodes_are_down(site):

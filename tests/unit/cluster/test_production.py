@@ -267,6 +267,16 @@ def test_a_bundle_of_an_earlier_format_installs(kv: Kv, number: int, lacks: list
     kv("cluster", "install", "old.pyz", "--root", "host", code=4)
 
 
+def test_a_node_of_an_installer_without_a_history_is_refused(kv: Kv) -> None:
+    install(kv)
+    node = Node("kv1", Path("host"))
+    node.drop_in.write_text("[Service]\nUser=kvstore\n")
+    node.history_file.unlink()
+
+    kv("cluster", "install", "kv-production/kv1.pyz", "--root", "host", "--force", code=4)
+    assert b"upgrade to 0.21.0 with a full stop" in kv.output[-1]
+
+
 def test_a_later_bundle_from_an_outdated_copy_is_refused(kv: Kv) -> None:
     shutil.copytree("kv-production", "copy")
     kv("cluster", "renew")

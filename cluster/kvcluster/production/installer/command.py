@@ -57,9 +57,10 @@ def install(bundle: Path, options: Options, report: Report) -> None:
 def _install(node: Node, bundle: Bundle, options: Options, report: Report) -> None:
     manifest = bundle.manifest
     guards.check_no_other_node(node, bundle)
+    if node.is_from_old_installer():
+        raise guards.old_installer_error(node.name)
     if not options.force:
         guards.check_history(node, bundle.history)
-        guards.check_not_older(node, bundle)
     guards.check_not_expired(node.name, manifest.expires_s)
     guards.check(node, bundle, options)
 

@@ -93,15 +93,12 @@ def check_history(node: Node, history: History) -> None:
         )
 
 
-def check_not_older(node: Node, bundle: Bundle) -> None:
-    """Refuse a bundle that is older than the installed one. This is for installations before 0.13, which no history
-    records.
-    """
-    installed_s = node.receipt().written_s
-    if node.is_from_old_installer() and bundle.manifest.written_s < installed_s:
-        raise InstallError(
-            f"this bundle is older than the installed one, of {format_time(installed_s)}. Use the current bundle"
-        )
+def old_installer_error(name: str) -> InstallError:
+    """The refusal of a node whose host has no history of the plan, and may have another layout of the software."""
+    return InstallError(
+        f"{name} was installed by a release before 0.13, whose hosts this version does not take over. Nothing was "
+        "changed. First upgrade to 0.21.0 with a full stop: see docs/operations/upgrades.md"
+    )
 
 
 def check_not_expired(owner: str, expires_s: float) -> None:

@@ -112,10 +112,6 @@ class History:
         """Every value that an entry has had, oldest first."""
         return [value for generation in self.generations if (value := generation.changes.get(name)) is not None]
 
-    def changed_since(self, time_s: float) -> set[str]:
-        """The names of the entries that were changed at that time or later."""
-        return {name for generation in self.generations if generation.time_s >= time_s for name in generation.changes}
-
     def removed(self) -> set[str]:
         """The names of the entries that any generation has removed."""
         return {name for generation in self.generations for name, value in generation.changes.items() if value is None}

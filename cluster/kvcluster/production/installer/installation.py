@@ -36,7 +36,7 @@ from kvcluster.production.installer.manifest import (
 )
 from kvcluster.production.installer.node import DEFAULT_BACKUP_DIR, SERVICE_USER, Node, Receipt
 from kvcluster.production.installer.probe import certificates_in, split_address
-from kvcluster.production.installer.releases import describe_stamp
+from kvcluster.production.installer.releases import describe_stamp, stamp_of
 from kvcluster.production.installer.system import (
     CURRENT_USER,
     InstallError,
@@ -90,7 +90,7 @@ class Installation:
         self._report = report
         self._manifest = bundle.manifest
         # The stamp of the release to install; empty if the node runs an existing installation of kvstore.
-        self._release = "" if options.kv else node.releases.stamp_for(bundle)
+        self._release = "" if options.kv else stamp_of(bundle)
         kv_command = options.kv or [str(node.releases.kv)]
         self._command = [*kv_command, "serve", "--config", str(node.config)]
         self._previous: dict[str, Any] | None = None  # what `roll_back` restores; see `_record_previous`

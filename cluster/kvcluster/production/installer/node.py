@@ -52,8 +52,7 @@ class Receipt(NamedTuple):
 
 class Inventory(NamedTuple):
     """What a host has of a node. `data_id`: see `Node.data_id`. `wheel_digest` is empty unless the node runs software
-    from a bundle. `ca` and `certificate` are PEM. `written_s`: see `Receipt`. `from_old_installer`: see
-    `Node.is_from_old_installer`.
+    from a bundle. `ca` and `certificate` are PEM. `from_old_installer`: see `Node.is_from_old_installer`.
     """
 
     settings: dict[str, Any]
@@ -62,7 +61,6 @@ class Inventory(NamedTuple):
     ca: str
     certificate: str
     wheel_digest: str
-    written_s: float = 0.0
     encoded_history: str = ""
     from_old_installer: bool = False
 
@@ -145,7 +143,7 @@ class Node:
         return Receipt(*json.loads(text)) if text else Receipt()
 
     def history(self) -> History:
-        """The plan's history, as far as this host knows it; empty before 0.13. Raises InstallError."""
+        """The plan's history, as far as this host knows it; empty if it has none. Raises InstallError."""
         try:
             return History.decode(self.history_file.read_text())
         except FileNotFoundError:
@@ -182,7 +180,8 @@ class Node:
         Every installer rewrites the drop-in, and only the later ones add a check of the interpreter to it.
         """
         drop_in = read_text(self.drop_in)
-        return bool(drop_in) and not self.external_kv() and "ExecStartPre=" not in drop_in
+        has_old_drop_in = bool(drop_in) and not self.external_kv() and "ExecStartPre=" not in drop_in
+        return has_old_drop_in and not exists(self.history_file)
 
     def inventory(self) -> Inventory:
         """Read what is installed."""
@@ -196,7 +195,6 @@ class Node:
             ca=ca,
             certificate=certificate,
             wheel_digest=wheel_digest,
-            written_s=self.receipt().written_s,
             encoded_history=self.history().encode(),
             from_old_installer=self.is_from_old_installer(),
         )

@@ -4,9 +4,6 @@ running node, and a rollback needs no package index.
     /opt/kvstore/releases/ID/     a release; complete once it has the file `bundle-wheel`
     /opt/kvstore/bin/kv           a link into the current release
     /opt/kvstore/previous/        see `Node.previous_software_file`
-
-A host may still have the *flat layout* of 0.11: /opt/kvstore itself is the environment and holds `bundle-wheel`, and
-`bin/kv` is no link. It counts as the current release, and gets a folder in releases/ at the first upgrade.
 """
 
 import base64
@@ -38,14 +35,12 @@ _STAMP_FILE: Final = "bundle-wheel"
 _PIN: Final = r"[\w.-]+==\S+"
 _CONSTRAINTS_FILE: Final = "kvcluster/deploy/constraints.txt"
 _PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
-_PYTHONS_OF_PREVIOUS_VERSION: Final = ("3.13", "3.12", "3.11")
-"""The previous version of kvstore also runs on these, and this installer does not."""
 
 
-def stamp_of(bundle: Bundle, python: str = _PYTHON) -> str:
+def stamp_of(bundle: Bundle) -> str:
     """Identifies a release of `bundle`: its wheel, its extras, and the version of Python."""
     extras = ",".join(bundle.manifest.extras)
-    return f"{bundle.wheel_digest}[{extras}] {python}"
+    return f"{bundle.wheel_digest}[{extras}] {_PYTHON}"
 
 
 def describe_stamp(stamp: str) -> str:
@@ -66,18 +61,12 @@ class Releases:
 
     def has(self, stamp: str) -> bool:
         """Whether this release is installed, and its interpreter still exists."""
-        # In the flat layout, the current release has no folder in releases/.
-        is_complete = stamp == self.current() or exists(self._folder(stamp) / _STAMP_FILE)
-        return is_complete and exists(self._environment(stamp) / "bin/python")
-
-    def stamp_for(self, bundle: Bundle) -> str:
-        """The stamp of the release that `bundle` needs. A rollback returns to the installed one, with its Python."""
-        earlier = (stamp_of(bundle, python) for python in _PYTHONS_OF_PREVIOUS_VERSION)
-        return next(filter(self.has, earlier), stamp_of(bundle))
+        folder = self._folder(stamp)
+        return exists(folder / _STAMP_FILE) and exists(folder / "bin/python")
 
     def command(self, stamp: str) -> Path:
         """The `kv` of an installed release."""
-        return self.kv if stamp == self.current() else self._folder(stamp) / "bin/kv"
+        return self._folder(stamp) / "bin/kv"
 
     def install(self, bundle: Bundle, report: Report) -> None:
         """Install the release of `bundle`, without making it current. Raises InstallError."""
@@ -93,14 +82,8 @@ class Releases:
 
     def activate(self, stamp: str) -> None:
         """Make an installed release the current one."""
-        current = self.current()
-        if current == stamp:
+        if self.current() == stamp:
             return
-
-        if current and not self.kv.is_symlink():  # the flat layout; its script works from any folder
-            create_folder(self._folder(current) / "bin")
-            write_text(self._folder(current) / "bin/kv", read_text(self.kv), 0o755)
-            write_text(self._folder(current) / _STAMP_FILE, current)
 
         create_folder(self.kv.parent)
         link = self.kv.with_name(".kv.new")
@@ -108,8 +91,6 @@ class Releases:
         link.symlink_to(self._folder(stamp) / "bin/kv")
         link.replace(self.kv)
         sync_folder(self.kv.parent)
-        # Otherwise an installer of the flat layout would take its software for the current one.
-        (self.path / _STAMP_FILE).unlink(missing_ok=True)
 
     def prune(self, *keep: str) -> None:
         """Delete all releases except these, and except those from which a process runs."""
@@ -125,7 +106,7 @@ class Releases:
 
     def export(self) -> dict[str, str]:
         """The installed files of the current release, in base64 by name. It is not run: its interpreter may be gone."""
-        folders = [str(folder) for folder in self._environment(self.current()).glob("lib/python*/site-packages")]
+        folders = [str(folder) for folder in self._folder(self.current()).glob("lib/python*/site-packages")]
         return {
             str(file): base64.b64encode(file.read_binary()).decode()
             for distribution in importlib.metadata.distributions(name="kvstore", path=folders)
@@ -133,10 +114,6 @@ class Releases:
             # Paths that begin with ".." are outside site-packages, such as the script bin/kv.
             if file.parts[0] != ".." and "__pycache__" not in file.parts
         }
-
-    def _environment(self, stamp: str) -> Path:
-        folder = self._folder(stamp)
-        return folder if exists(folder / "pyvenv.cfg") else self.path  # the latter is the flat layout
 
     def _folder(self, stamp: str) -> Path:
         return self.path / "releases" / hashlib.sha256(stamp.encode()).hexdigest()[:12]
