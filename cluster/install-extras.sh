@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Installs the Debian packages that only some measurements and tests need: wrk (load generator), etcd-server (the store
 # that the speed is compared with), chromium (looks at the web page and the harness's reports), nftables (loses packets),
-# redis-tools (redis-cli and redis-benchmark, for the Redis door), prometheus (promtool and a Prometheus, for the alert
+# redis-tools (redis-cli and redis-benchmark, for the Redis protocol), prometheus (promtool and a Prometheus, for the alert
 # rules), haproxy (takes requests for services that are deployed), zsh and fish (completion of the command line in them),
-# etcd-client and nghttp2-client (clients of the etcd door), redis-server (the reference that replies are compared with),
+# etcd-client and nghttp2-client (clients of etcd's API), redis-server (the reference that replies are compared with),
 # spin and gcc (check the formal models), btrfs-progs (the attributes of journal files), nginx-light (a proxy for the store).
 # openssh-server and sudo are for the test hosts of `kv cluster apply`.
 # Without root or apt it says so and ends well: what needs them is then reported as skipped.

@@ -9,10 +9,10 @@ from tests.support.commands import ROOT
 
 RELEASE_0_11 = "0ce2338"
 """0.11.0, the first version with bundles: level 8."""
-RELEASE_0_19 = "481d0ef"
-"""0.19.0, the last version with level 13."""
 RELEASE_0_20 = "f38ace3"
-"""0.20.0: level 14."""
+"""0.20.0, the last version that cannot run beside this one: level 14."""
+RELEASE_0_21 = "64ae2e7"
+"""0.21.0, the previous release: level 15."""
 
 
 def source_archive(commit: str) -> bytes:

@@ -20,7 +20,6 @@ def document(run: Run) -> dict[str, Any]:
     return {
         "workload": plan.workload,
         "protocol": plan.protocol,
-        "door": plan.protocol,  # the name in earlier releases
         "level": plan.level,
         "endpoints": list(plan.endpoints),
         "redis_endpoints": list(plan.redis_endpoints),

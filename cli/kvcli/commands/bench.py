@@ -36,7 +36,6 @@ _CLIENTS = click.option(
 _READS = "Share of gets, in percent."
 _PROTOCOL = click.option(
     "--protocol",
-    "--door",
     type=Choice(list(PROTOCOLS)),
     default="http",
     show_default=True,
@@ -151,7 +150,6 @@ def mixed(**options: Any) -> int:
 @_LEVEL
 @click.option(
     "--protocol",
-    "--door",
     type=Choice(["batch", "redis", "etcd"]),
     default="batch",
     show_default=True,

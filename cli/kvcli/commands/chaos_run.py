@@ -124,7 +124,7 @@ def check_scenario(name: str) -> None:
 @command("run")
 @click.option("--nodes", type=click.IntRange(1, 15), help="Number of nodes.  [default: 3]")
 @click.option("--workload", "workloads", metavar="W,...", help="Workloads to run.  [default: all; 'help' lists them]")
-@click.option("--protocol", "--door", "protocols", metavar="P,...", help="http, redis, etcd.  [default: http]")
+@click.option("--protocol", "protocols", metavar="P,...", help="http, redis, etcd.  [default: http]")
 @click.option("--nemesis", "faults", metavar="F,...", help="Faults to inject, 'none' or 'all'.  [default: 21 kinds]")
 @click.option(
     "--time",

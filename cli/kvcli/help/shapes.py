@@ -114,7 +114,7 @@ SHAPES: Final[dict[str, str]] = {
     "cluster pause": "{dir, nodes: [{name, state, pid}]}",
     "cluster resume": "{dir, nodes: [{name, state, pid}]}",
     "bench put": (
-        "{workload, protocol, door, level, endpoints: [], redis_endpoints: [], etcd_endpoints: [], nodes, leader, "
+        "{workload, protocol, level, endpoints: [], redis_endpoints: [], etcd_endpoints: [], nodes, leader, "
         "clients, batch, watches, reads_percent, size_bytes, keys, seed, warmup_seconds, seconds, operations, "
         "operations_per_second, latency_ms: {p50, p90, p99, p999, worst}, by_operation: {put: {operations, latency_ms: "
         "{p50, p90, p99, p999, worst}}}, errors: [], rate: {interval_seconds, operations_per_second: []}, client: "

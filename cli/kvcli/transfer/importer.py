@@ -170,10 +170,10 @@ class Importer:
         try:
             try:
                 await self._commit(transaction)
-            except BadRequest, UpgradeIncomplete:
-                # The cluster cannot check yet that the keys which are left out are still equal.
+            except UpgradeIncomplete:
+                # Until its upgrade is finalized, the cluster cannot check that the omitted keys are still equal.
                 await self._commit(await update.transaction_of_all_keys())
-        except (BadRequest, TooLarge, UpgradeIncomplete, WrongType) as error:  # a put cannot replace a collection
+        except (TooLarge, UpgradeIncomplete, WrongType) as error:  # a put cannot replace a collection
             raise NotAtomic(f"the cluster refused the transaction ({error})") from None
 
     async def _commit(self, transaction: Transaction) -> None:

@@ -190,8 +190,6 @@ def read_scenario(name: str, overrides: Mapping[str, Any]) -> Plan:
     except (OSError, ValueError) as error:
         raise BadPlan(f"{path} cannot be read: {error}") from error
 
-    if "doors" in document:  # the key in earlier releases
-        document.setdefault("protocols", document.pop("doors"))
     try:
         return msgspec.convert({**document, **overrides, "scenario": path.stem}, Plan).validate()
     except msgspec.ValidationError as error:

@@ -3,7 +3,7 @@
 import json
 import math
 from collections.abc import Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from typing import Any, Final, Protocol
 from urllib.parse import quote
 
@@ -130,12 +130,6 @@ class AuthCalls(Calls):
         body = _permission(verbs, key=key, prefix=prefix, start=start, end=end)
         refuse_empty_bounds(prefix=prefix, start=start, end=end)
         path = f"/v1/auth/roles/{quote(role, safe='')}/grant"
-
-        if start in ("\0", b"\0") and end is None:
-            # A node up to 0.20 would store this start as given, which covers no read of the empty prefix. It takes
-            # that prefix for all keys, while later nodes refuse it.
-            with suppress(BadRequest):
-                return await self._change_auth("POST", path, _permission(verbs, prefix=""), timeout_s)
         return await self._change_auth("POST", path, body, timeout_s)
 
     async def revoke_permission(

@@ -7,7 +7,7 @@ import urllib.request
 import pytest
 
 from tests.support.fleet.proxied import ProxiedHost, needs_haproxy, running_agent, steady_requests
-from tests.support.releases import RELEASE_0_20, unpack_source
+from tests.support.releases import RELEASE_0_21, unpack_source
 from tests.support.steady import wait_for
 
 pytestmark = [pytest.mark.long, needs_haproxy]
@@ -19,14 +19,14 @@ def running_pids(host):
 
 
 def test_services_keep_running_while_their_agent_is_upgraded(kv_cluster, tmp_path):
-    old = unpack_source(RELEASE_0_20, tmp_path / "old")
+    old = unpack_source(RELEASE_0_21, tmp_path / "old")
     host = ProxiedHost(tmp_path, kv_cluster(1).endpoints[0], settings="")
     current_path = host.env["PYTHONPATH"]
     host.env["PYTHONPATH"] = os.pathsep.join(str(old / folder) for folder in (".", "cli", "cluster", "jepsen-like"))
 
     try:
         with running_agent(host):
-            assert "0.20.0" in host.kv("--version")
+            assert "0.21.0" in host.kv("--version")
             host.deploy("shop", "replicas = 2\nerrors_max = 5")
             pids_before = running_pids(host)
 

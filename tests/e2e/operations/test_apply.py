@@ -3,7 +3,6 @@
 tests/e2e/manual/test_production_pages.py follows the guide and the runbooks.
 """
 
-import os
 import re
 import shutil
 from collections.abc import Iterator
@@ -15,11 +14,12 @@ import pytest
 from kvstore.model.features import FLOOR, LEVEL
 from tests.support.pages import blocks
 from tests.support.programs.empty_hosts import APPLY, OPERATOR, PYTHON, WORKSTATION, Site, fill_index, site
-from tests.support.releases import RELEASE_0_11, RELEASE_0_20, unpack_source
+from tests.support.releases import RELEASE_0_11, RELEASE_0_20, RELEASE_0_21, unpack_source
 from tests.support.steady import wait_for
 
 NAMES = ("kv1", "kv2", "kv3")
 DEBIAN_PYTHON = "/usr/bin/python3"
+CHECKSUMS = "find kv-production -type f | sort | xargs sha256sum"
 UPGRADE, HOLD, ROLLBACK, FINALIZE, FULL_STOP = (
     block.text for block in blocks("docs/operations/upgrades.md") if block.language == "sh"
 )
@@ -59,32 +59,21 @@ def pids(hosts: Site) -> list[str]:
     return [hosts.node_pid(name) for name in NAMES]
 
 
-def is_from_old_installer(hosts: Site) -> bool:
-    node = "kvcluster.production.installer.node"
-    check = f"import {node}; print({node}.Node('kv1').is_from_old_installer())"
-    hosts.run("scp kv-production/kv1.pyz kv1:/tmp/")
-    return hosts.hosts["kv1"].shell(f'PYTHONPATH=/tmp/kv1.pyz python3.14 -c "{check}"; rm /tmp/kv1.pyz') == "True\n"
-
-
-def pythons(hosts: Site) -> set[str]:
-    return {hosts.hosts[name].shell(f"realpath /proc/{hosts.node_pid(name)}/exe").strip() for name in NAMES}
-
-
 @contextmanager
-def site_with_release(directory: Path, commit: str) -> Iterator[Site]:
-    """Hosts that run that release on Debian's Python, and a workstation that has then installed this one."""
+def site_with_release(directory: Path, commit: str, python: str) -> Iterator[Site]:
+    """Hosts that run that release on `python`, and a workstation that has then installed this one."""
     source = unpack_source(commit, directory / "old")
     constraints = [f"--constraint={file}" for file in source.glob("cluster/deploy/constraints.txt")]
-    if why := fill_index(directory, DEBIAN_PYTHON, f"{source}[auth,lua,tls]", "hatchling", *constraints):
-        pytest.skip(f"needs Debian's Python with venv, and a package index: {why}")
+    if why := fill_index(directory, python, f"{source}[auth,lua,tls]", "hatchling", *constraints):
+        pytest.skip(f"needs {python} with venv, and a package index: {why}")
 
     with site(directory, NAMES) as hosts:
         shutil.copytree(source, hosts.hosts[WORKSTATION].path("/srv/old"))
-        hosts.run(f"{DEBIAN_PYTHON} -m venv /srv/old/.venv; /srv/old/.venv/bin/pip install '/srv/old[tls]'")
+        hosts.run(f"{python} -m venv /srv/old/.venv; /srv/old/.venv/bin/pip install '/srv/old[tls]'")
         hosts.run("export PATH=$PATH:/srv/old/.venv/bin")  # until this release's `kv` is installed
         hosts.run("kv cluster init kv1 kv2 kv3")
         for name in NAMES:
-            install_by_hand(hosts, name, lines=BY_HAND.replace("python3.14", DEBIAN_PYTHON))
+            install_by_hand(hosts, name, lines=BY_HAND.replace("python3.14", python))
 
         hosts.run("export KV_CONFIG=$PWD/kv-production/admin.toml")
         hosts.run("kv put before v")
@@ -115,12 +104,10 @@ def upgrade_and_go_back(hosts: Site) -> None:
     hosts.run("kv cluster adopt kv2")
     assert (feature_level(hosts), known_levels(hosts)) == (FLOOR, [LEVEL] * 3)
     assert "the upgrade is on hold" in hosts.run(APPLY)
-    assert pythons(hosts) == {PYTHON}
 
     assert ".whl" not in hosts.type(ROLLBACK)[0]  # the hosts still have it
     assert hosts.run(APPLY).count("is up to date") == 3
     assert known_levels(hosts) == [FLOOR] * 3
-    assert pythons(hosts) == {os.path.realpath(DEBIAN_PYTHON)}
 
 
 def upgrade_for_good(hosts: Site) -> None:
@@ -204,7 +191,7 @@ STEPS = (
 @pytest.mark.long
 @pytest.mark.root
 def test_an_upgrade_failures_and_mistakes_cost_no_write(tmp_path: Path) -> None:
-    with site_with_release(tmp_path, RELEASE_0_20) as hosts:
+    with site_with_release(tmp_path, RELEASE_0_21, PYTHON) as hosts:
         with hosts.writer() as errors:
             for step in STEPS:
                 step(hosts)
@@ -213,18 +200,22 @@ def test_an_upgrade_failures_and_mistakes_cost_no_write(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.root
-def test_hosts_of_the_first_release_with_bundles_are_refused_and_upgraded_by_a_restore(tmp_path: Path) -> None:
-    with site_with_release(tmp_path, RELEASE_0_11) as hosts:
-        checksums = "find kv-production -type f | sort | xargs sha256sum"
-        before = pids(hosts), hosts.run(checksums)
+def test_hosts_of_the_first_release_with_bundles_are_refused(tmp_path: Path) -> None:
+    with site_with_release(tmp_path, RELEASE_0_11, DEBIAN_PYTHON) as hosts:
+        before = pids(hosts), hosts.run(CHECKSUMS)
+        assert "upgrade to 0.21.0 with a full stop" in hosts.run(APPLY, code=4)
+        assert (pids(hosts), hosts.run(CHECKSUMS)) == before
 
-        assert "hosts run kvstore 0.11.0" in hosts.run(APPLY, code=4)
-        assert (pids(hosts), hosts.run(checksums)) == before
 
-        hosts.run("kv cluster renew")
-        assert is_from_old_installer(hosts)
+@pytest.mark.long
+@pytest.mark.root
+def test_hosts_before_the_previous_release_are_refused_and_upgraded_by_a_restore(tmp_path: Path) -> None:
+    with site_with_release(tmp_path, RELEASE_0_20, DEBIAN_PYTHON) as hosts:
+        before = pids(hosts), hosts.run(CHECKSUMS)
+        assert "hosts run kvstore 0.20.0" in hosts.run(APPLY, code=4)
+        assert (pids(hosts), hosts.run(CHECKSUMS)) == before
+
         hosts.type(FULL_STOP.replace(APPLY, f"{APPLY} --replace-data"))  # there is no terminal to confirm it
-        assert not is_from_old_installer(hosts)
         assert (feature_level(hosts), known_levels(hosts)) == (LEVEL, [LEVEL] * 3)
         assert hosts.run("kv get before").strip() == "v"
         assert hosts.run(APPLY).count("is up to date") == 3

@@ -16,7 +16,7 @@ from kvstore.model.features import FLOOR, LEVEL
 from tests.golden.releases.clients import HttpClient
 from tests.support.cluster.two_releases import new_topology, old_and_new_cluster
 from tests.support.commands import ROOT, kv
-from tests.support.releases import RELEASE_0_19, RELEASE_0_20
+from tests.support.releases import RELEASE_0_20, RELEASE_0_21
 from tests.support.steady import STEADY, wait_for
 
 pytestmark = pytest.mark.long
@@ -46,7 +46,7 @@ def readiness(topology, name):
 
 def wait_until_refused(topology, name):
     """Wait until the node `name`, of this version, gives both ways out as the reason why it is not ready."""
-    wait_for(lambda: "f38ace3" in readiness(topology, name))
+    wait_for(lambda: "go through 0.21.0" in readiness(topology, name))
     assert "stop all nodes" in readiness(topology, name)
 
 
@@ -108,8 +108,8 @@ def test_stored_cluster_upgrades_with_its_pending_writes(tmp_path, release):
         cluster.down()
 
 
-def test_node_that_is_upgraded_from_0_19_by_mistake_keeps_its_pending_writes_and_goes_back(tmp_path):
-    topology, old, new = old_and_new_cluster(RELEASE_0_19, tmp_path)
+def test_node_that_is_upgraded_from_0_20_by_mistake_keeps_its_pending_writes_and_goes_back(tmp_path):
+    topology, old, new = old_and_new_cluster(RELEASE_0_20, tmp_path)
     try:
         old.up()
         with client_of(topology, "n1") as mistaken, client_of(topology, "n2") as other:
@@ -135,8 +135,8 @@ def test_node_that_is_upgraded_from_0_19_by_mistake_keeps_its_pending_writes_and
         new.down()
 
 
-def test_node_that_is_left_at_0_19_is_refused_and_hands_off_its_writes_once_it_is_upgraded(tmp_path):
-    topology, old, new = old_and_new_cluster(RELEASE_0_19, tmp_path)
+def test_node_that_is_left_at_0_20_is_refused_and_hands_off_its_writes_once_it_is_upgraded(tmp_path):
+    topology, old, new = old_and_new_cluster(RELEASE_0_20, tmp_path)
     try:
         old.up()
         with client_of(topology, "n1") as forgotten, client_of(topology, "n2") as upgraded:
@@ -147,7 +147,7 @@ def test_node_that_is_left_at_0_19_is_refused_and_hands_off_its_writes_once_it_i
             wait_for(lambda: can_write(upgraded, "quorum"))
 
             forgotten.put("pending", "v", level="one")
-            wait_for(lambda: "f38ace3" in kv("status", "--endpoints", topology.node("n2").http).stdout)
+            wait_for(lambda: "go through 0.21.0" in kv("status", "--endpoints", topology.node("n2").http).stdout)
             wait_for(lambda: readiness(topology, "n1"))
             assert (upgraded.get_value("pending"), upgraded.settings()["feature_level"]) == (None, FLOOR)
 
@@ -159,7 +159,7 @@ def test_node_that_is_left_at_0_19_is_refused_and_hands_off_its_writes_once_it_i
         new.down()
 
 
-@pytest.mark.parametrize(("release", "hold"), [(RELEASE_0_19, 0), (RELEASE_0_20, FLOOR - 1)], ids=["0.19.0", "held"])
+@pytest.mark.parametrize(("release", "hold"), [(RELEASE_0_20, 0), (RELEASE_0_21, FLOOR - 1)], ids=["0.20.0", "held"])
 def test_local_cluster_starts_no_node_beside_old_ones_and_advises_a_full_stop(tmp_path, release, hold):
     topology, old, new = old_and_new_cluster(release, tmp_path)
     old = Cluster(topology, env=old.node_variables | {"KV_FEATURE_LEVEL_MAX": str(hold)})
@@ -173,7 +173,7 @@ def test_local_cluster_starts_no_node_beside_old_ones_and_advises_a_full_stop(tm
             for command in (["restart", "n1"], ["restart", "n1", "n2", "n3"], ["up"], ["up", "n3"], ["add"]):
                 refused = kv("cluster", *command, "--dir", str(topology.directory))
                 assert (refused.returncode, "cannot run beside n1, n2" in refused.stderr) == (4, True), refused.stderr
-                assert "0.20.0 (commit f38ace3)" in refused.stderr
+                assert "go through 0.21.0" in refused.stderr
             assert Cluster.open(topology.directory).describe() == before
 
             for advised in refused.stderr.partition("upgrade all nodes together: ")[2].split("; then: "):

@@ -10,7 +10,7 @@ from kvstore.errors import KvError, LocalError
 from kvstore.model.features import LEVEL
 from tests.golden.releases.clients import HttpClient, wait_until
 from tests.support.cluster.two_releases import old_and_new_cluster
-from tests.support.releases import RELEASE_0_20
+from tests.support.releases import RELEASE_0_21
 
 LEVELS = [("one", "all"), ("quorum", "all"), ("quorum", "quorum"), ("all", "one")]
 """The levels of a write, and of a read that must show it on any node."""
@@ -19,7 +19,7 @@ LEVELS = [("one", "all"), ("quorum", "all"), ("quorum", "quorum"), ("all", "one"
 @pytest.mark.long
 @pytest.mark.parametrize("upgraded", [["n1"], ["n1", "n2"]], ids=["one new", "two new"])
 def test_reads_show_the_writes_of_members_of_another_version(tmp_path, upgraded):
-    topology, old, new = old_and_new_cluster(RELEASE_0_20, tmp_path)
+    topology, old, new = old_and_new_cluster(RELEASE_0_21, tmp_path)
     clients = [Client([endpoint], timeout_s=30) for endpoint in topology.endpoints]
 
     try:
@@ -40,7 +40,7 @@ def test_reads_show_the_writes_of_members_of_another_version(tmp_path, upgraded)
 
 @pytest.mark.long
 def test_pending_writes_survive_an_upgrade_and_yield_to_later_deletes(tmp_path):
-    topology, old, new = old_and_new_cluster(RELEASE_0_20, tmp_path)
+    topology, old, new = old_and_new_cluster(RELEASE_0_21, tmp_path)
     with ExitStack() as stack:
         stack.callback(new.down)
         old.up()

@@ -10,14 +10,14 @@ from kvstore.client import Client
 from kvstore.errors import KvError
 from kvstore.model.features import FLOOR
 from tests.support.cluster.two_releases import old_and_new_cluster
-from tests.support.releases import RELEASE_0_20
+from tests.support.releases import RELEASE_0_21
 from tests.support.steady import wait_for
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("direction", ["upgrade", "downgrade"])
 def test_members_are_replaced_by_nodes_of_the_other_release(tmp_path, direction):
-    topology, old, new = old_and_new_cluster(RELEASE_0_20, tmp_path, KV_FEATURE_LEVEL_MAX=str(FLOOR))
+    topology, old, new = old_and_new_cluster(RELEASE_0_21, tmp_path, KV_FEATURE_LEVEL_MAX=str(FLOOR))
     starting_release, other_release = (old, new) if direction == "upgrade" else (new, old)
     n1 = topology.node("n1").http
 

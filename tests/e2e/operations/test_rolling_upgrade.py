@@ -25,7 +25,7 @@ from kvstore.limits import SEGMENT_BYTES, VALUE_BYTES_MAX
 from kvstore.model.features import FLOOR, LEVEL
 from tests.support.cluster.two_releases import new_topology
 from tests.support.commands import ROOT
-from tests.support.releases import RELEASE_0_20, unpack_source
+from tests.support.releases import RELEASE_0_21, unpack_source
 from tests.support.steady import STEADY, eventually, wait_for
 
 BUILD_WHEEL_SCRIPT = "import sys; from hatchling.build import build_wheel; build_wheel(sys.argv[1])"
@@ -44,7 +44,7 @@ def build_and_unpack_wheel(tree: Path, target: Path) -> str:
 @pytest.fixture
 def wheels(tmp_path: Path) -> tuple[str, str]:
     """The import paths of the old version and of this one."""
-    source = unpack_source(RELEASE_0_20, tmp_path / "old-source")
+    source = unpack_source(RELEASE_0_21, tmp_path / "old-source")
     paths = build_and_unpack_wheel(source, tmp_path / "old"), build_and_unpack_wheel(ROOT, tmp_path / "new")
     assert all(imported_from(path).startswith(path) for path in paths)
     return paths

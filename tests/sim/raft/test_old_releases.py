@@ -71,7 +71,7 @@ def refusals(cluster, name):
 
 def assert_names_both_ways(reason):
     assert f"announces feature level {OLD_LEVEL}" in reason
-    assert "upgrade release by release to 0.21.0" in reason
+    assert "go through 0.21.0" in reason
     assert "back up, stop all nodes and upgrade them together" in reason
     assert reason.endswith("Never wipe or force out a refused node: it may hold pending writes")
 

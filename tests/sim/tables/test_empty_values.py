@@ -8,7 +8,6 @@ import pytest
 
 from kvcli.exit_codes import Exit
 from kvcli.parsing.empty_values import MAY_BE_EMPTY
-from kvstore.http.auth import PermissionBody
 from kvstore.model import commands
 from kvstore.model.auth import ROLE_GRANT, WRITE
 from tests.support.cli.command_tree import COMMAND_TREE
@@ -133,16 +132,6 @@ def test_grant_from_the_lowest_key_allows_reading_the_empty_prefix(store):
     store.run(call.enable_auth(PASSWORD))
 
     assert store.run(call.range(prefix=""), user="u", password=PASSWORD).count == len(KEYS)
-
-
-def test_grant_of_all_keys_is_whole_on_an_older_node(store, monkeypatch):
-    def as_given(body, granting):  # as nodes up to 0.20 read it
-        return WRITE, (body.start or "").encode(), None
-
-    monkeypatch.setattr(PermissionBody, "permission", as_given)
-
-    assert store.run("kv role grant r write --prefix '' --yes").exit_code == Exit.OK
-    assert re.search("write +all keys", store.run("kv role show r").output)
 
 
 @pytest.mark.parametrize("bound", ["prefix", "start", "end"])

@@ -308,8 +308,8 @@ def test_progress_counts_pending_writes_apart_from_unknown_outcomes(capsys):
     assert " 4 unknown, 184 pending at ONE " in capsys.readouterr().err
 
 
-def test_scenario_file_accepts_the_released_key_for_protocols(tmp_path: Path) -> None:
+def test_scenario_file_with_an_unknown_key_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "old.toml"
     path.write_text('workloads = ["register"]\ndoors = ["redis"]\n')
-    assert read_scenario(str(path), {}).protocols == ("redis",)
-    assert read_scenario(str(path), {"protocols": ("http",)}).protocols == ("http",)
+    with pytest.raises(BadPlan, match="unknown field `doors`"):
+        read_scenario(str(path), {})
