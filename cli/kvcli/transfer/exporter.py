@@ -47,7 +47,8 @@ class RecordEncoder:
 class JsonLines:
     """Lines of JSON objects, each of which is closed only by the next one, or by `end`.
 
-    So output that is cut off is not valid JSON, and its reader cannot take it for the whole.
+    So output that is cut off is not valid JSON, and its reader cannot take it for the whole. That depends on
+    where writes end, and `spool` keeps it so. A disk or a network may still cut the output at any byte.
     """
 
     def __init__(self) -> None:

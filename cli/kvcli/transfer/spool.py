@@ -3,10 +3,14 @@
 All pages of a list or an export are read at one revision, which a busy store keeps only for seconds unless the next
 page is requested. So a thread writes the output, and what the reader has not taken yet waits in memory, and beyond that
 in an encrypted temporary file.
+
+A command that is killed must not leave output that ends with a complete line of JSON (`exporter.JsonLines`). So no
+write ends there unless the caller's does, and each is small enough for a pipe to take it whole or not at all.
 """
 
 import io
 import os
+import select
 import stat
 import sys
 import threading
@@ -100,7 +104,7 @@ class _Spool(io.RawIOBase):
         return os.isatty(self._descriptor)
 
     def write(self, data: Buffer) -> int:
-        chunk = bytes(memoryview(data)[:_CHUNK_BYTES])
+        chunk = _head(memoryview(data), _CHUNK_BYTES)
         with self._changed:
             while not self._wait_for(self._has_room, len(chunk) / _READER_BYTES_PER_S_MIN):
                 with suppress(OSError):  # without room on the disk, the reader sets the pace
@@ -180,4 +184,12 @@ class _Spool(io.RawIOBase):
 def _write_all(descriptor: int, data: bytes) -> None:
     rest = memoryview(data)
     while rest:
-        rest = rest[os.write(descriptor, rest) :]
+        rest = rest[os.write(descriptor, _head(rest, select.PIPE_BUF)) :]
+
+
+def _head(data: memoryview, bytes_max: int) -> bytes:
+    """The first bytes of `data`, at most `bytes_max`. If more follow, they do not end where a JSON object may."""
+    head = bytes(data[:bytes_max])
+    if len(data) <= bytes_max:
+        return head
+    return head.rstrip(b"}\n") or head  # so many braces are within a value

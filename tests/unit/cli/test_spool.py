@@ -2,6 +2,7 @@
 
 import os
 import random
+import select
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -9,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvcli.transfer import spool
+from kvcli.transfer.exporter import JsonLines
 from kvcli.transfer.spool import spooled
 
 CHUNKS = [random.Random(seed).randbytes(70_000) for seed in range(12)]  # more than a pipe holds
@@ -48,6 +50,29 @@ def test_without_a_temporary_file_the_output_waits_for_its_reader(pipe, monkeypa
         output.writelines(CHUNKS)
 
     assert readings[0].result() == b"".join(CHUNKS)
+
+
+def test_a_kill_between_or_during_writes_leaves_no_complete_line(pipe, monkeypatch):
+    """A pipe takes a write of up to PIPE_BUF bytes as a whole, so the output can end only where a write does."""
+    _, writer, start_reading = pipe
+    rng = random.Random(0)
+    records = [b'{"value": "%b"}\n' % (b"}" * rng.choice([0, 1, 2, 3] * 999 + [70_000])) for _ in range(20_000)]
+    writes = []
+    write = os.write
+    monkeypatch.setattr(os, "write", lambda descriptor, data: writes.append(bytes(data)) or write(descriptor, data))
+
+    received = start_reading()
+    lines = JsonLines()
+    with writer, spooled(writer) as output:
+        output.writelines(map(lines.add, records))
+        output.write(lines.end())
+
+    assert received.result() == b"".join(records)
+    assert max(map(len, writes)) <= select.PIPE_BUF
+    sent = b""
+    for data in writes[:-1]:
+        sent = sent[-10:] + data
+        assert not sent.endswith((b'"}', b'"}\n')) or sent.endswith(b'": "}')
 
 
 @pytest.mark.parametrize("chunks", [[b"short"], CHUNKS], ids=len)
