@@ -17,10 +17,11 @@ from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode, printable
 from kvcli.parsing.prefixes import ALL_KEYS, PrefixOption, key_and_prefix, range_arguments
 from kvstore.errors import Forbidden, KvError, LocalError, NotFound, PreconditionFailed, TooLarge, WrongType
+from kvstore.model.features import WHOLE_DELETES
 from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
-    from kvstore.client import AsyncClient, LevelName, WriteResult
+    from kvstore.client import AsyncClient, LevelName, RangeDeleted, WriteResult
 
 _KEY_CHARS_MAX = 200  # in messages
 
@@ -193,22 +194,26 @@ async def _count(client: AsyncClient, selection: _Selection, level: LevelName) -
     if selection.all_types:
         return sum(await client.count_keys(**selection.bounds)), None
 
-    await _refuse_other_types(client, selection)
-    counted = await client.delete_range(
-        **selection.bounds, dry_run=True, strings_only=selection.strings_only, level=level
-    )
+    counted = await _delete_range(client, selection, dry_run=True, level=level)
     return counted.deleted, counted.revision
 
 
-async def _refuse_other_types(client: AsyncClient, selection: _Selection) -> None:
-    """Raises click.UsageError if a delete of strings would leave keys behind without the user's consent.
+async def _delete_range(client: AsyncClient, selection: _Selection, **options: Any) -> RangeDeleted:
+    """Like `client.delete_range`, but a range with other types is a usage error that names them."""
+    # Below this level the cluster would leave them without an error.
+    if not selection.strings_only and (await client.settings())["feature_level"] < WHOLE_DELETES:
+        await _refuse_other_types(client, selection)
+    try:
+        return await client.delete_range(**selection.bounds, strings_only=selection.strings_only, **options)
+    except WrongType:
+        await _refuse_other_types(client, selection)
+        raise
 
-    From feature level 16 on the cluster refuses that itself, so this goes when the floor reaches 16.
-    """
+
+async def _refuse_other_types(client: AsyncClient, selection: _Selection) -> None:
+    """Raises click.UsageError if the range holds collections or streams."""
     from kvcli.display.typed_keys import other_types
 
-    if selection.strings_only:
-        return
     try:
         counts = await client.count_keys(**selection.bounds)
     except Forbidden:  # the user may delete but not read
@@ -221,14 +226,8 @@ async def _refuse_other_types(client: AsyncClient, selection: _Selection) -> Non
 
 
 async def _delete_strings(client: AsyncClient, selection: _Selection, level: LevelName, name: str | None) -> int:
-    await _refuse_other_types(client, selection)
     try:
-        result = await client.delete_range(
-            **selection.bounds,
-            strings_only=selection.strings_only,
-            level=level,
-            idempotency_key=name or os.urandom(16).hex(),
-        )
+        result = await _delete_range(client, selection, level=level, idempotency_key=name or os.urandom(16).hex())
     except TooLarge as error:
         error.add_note("To delete any number of keys in parts, including collections and streams, use --all-types.")
         raise

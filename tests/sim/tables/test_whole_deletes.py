@@ -124,6 +124,23 @@ def test_below_level_16_deletes_leave_other_types():
         assert store.keys() == ["h/hash", "s/stream"]
 
 
+@pytest.mark.parametrize("option", ["", "--dry-run"])
+def test_below_level_16_kv_checks_a_range_itself(option):
+    with with_keys(TableStore(feature_level=15)) as store:
+        assert "--all-types" in store.run(f"kv delete --prefix h/ {option}").messages
+        assert store.keys() == KEYS
+
+
+def test_from_level_16_the_cluster_decides_so_a_retry_of_kv_gets_its_result():
+    with TableStore() as store:
+        store.run(call.put("h/old", "v"))
+        first = store.run("kv delete --prefix h/ --idempotency-key once")
+        with_keys(store)
+
+        assert store.run("kv delete --prefix h/ --idempotency-key once") == first
+        assert store.keys() == KEYS
+
+
 def test_etcd_sees_only_strings():
     site = Site(new_cluster())
     with closing(site.cluster):
