@@ -28,6 +28,7 @@ from typing import Any, ClassVar, Final, NamedTuple, Protocol, Self
 from kvstore.client import txn
 from kvstore.client._calls.levels import at_quorum
 from kvstore.client._calls.lock_queue import (
+    DONE_MARK,
     LocalContenders,
     Place,
     Reader,
@@ -280,7 +281,8 @@ class AsyncLock:
         """Records that the run has finished, if the lock has a `once` label (rule 7)."""
         if self._done_key is None:
             return
-        result = await self._client.txn([self.guard], [txn.Put(self._done_key, self._value)], timeout_s=self._timeout_s)
+        put = txn.Put(self._done_key, DONE_MARK + self._value)
+        result = await self._client.txn([self.guard], [put], timeout_s=self._timeout_s)
         if not result.succeeded:
             raise LeaseLost(f"the lock '{printable(self.name)}' was lost, so this run was not recorded as done")
 

@@ -1,5 +1,6 @@
 """How a source differs from the store: what `kv import --dry-run` lists, and what the import writes."""
 
+import math
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -62,8 +63,11 @@ async def contents_of(items: Items) -> Contents:
     return contents
 
 
-async def changes_of(client: AsyncClient, contents: Contents) -> Changes:
-    """Compares the keys of a source with the store. Raises Forbidden if the user may not read one of them."""
+async def changes_of(client: AsyncClient, contents: Contents, *, busy_after: float = math.inf) -> Changes:
+    """Compares the keys of a source with the store. Raises Forbidden if the user may not read one of them.
+
+    A string that was written after the revision `busy_after` counts as changed, even if it is equal.
+    """
     originals = contents.fingerprints
     strings = {key: original for key, original in originals.items() if original.is_string}
     stored = await stored_strings(client, strings)
@@ -74,6 +78,8 @@ async def changes_of(client: AsyncClient, contents: Contents) -> Changes:
         copy = stored.get(key)
         if copy is None:
             changes.added.append(key)
+        elif copy.revision > busy_after:
+            changes.changed.append(key)
         elif copy.digest == original.digest and _needs_no_new_deadline(original, copy, contents.started_ms):
             changes.unchanged += 1
         else:

@@ -1,7 +1,7 @@
 """`kv import --delete-extra` for a file or a tree: the keys that it deletes, and the sources that it refuses."""
 
 import shlex
-from collections.abc import Set
+from collections.abc import Sequence, Set
 from typing import Final, NamedTuple
 
 from kvcli.output import printable
@@ -9,9 +9,10 @@ from kvcli.transfer.changes import Contents
 from kvcli.transfer.items import Renaming
 from kvcli.transfer.tree import Tree
 from kvstore import limits
-from kvstore.client import AsyncClient, KeyInfo
-from kvstore.client._calls.lock_queue import is_done_key
+from kvstore.client import AsyncClient, Get, KeyInfo
+from kvstore.client._calls.lock_queue import is_done_key, is_done_record
 from kvstore.errors import LocalError
+from kvstore.model.records import Record
 
 EMPTY_SOURCE: Final = "the source has no keys, so all would be deleted. If that is meant, use 'kv delete --prefix'"
 
@@ -87,6 +88,7 @@ class Scope(NamedTuple):
     async def listing(self, client: AsyncClient, contents: Contents) -> Listing:
         """Lists the scope, but stops when more keys are extra than a transaction takes. Raises CannotDelete."""
         listing = Listing([], [])
+        possible_records = []  # of `once`
         skipped = {problem.key for problem in contents.problems}
         async for info in client.list_keys(self.prefix, level="quorum"):
             original = contents.fingerprints.get(info.key)
@@ -100,15 +102,36 @@ class Scope(NamedTuple):
                     f"'{name}' is a {info.type}, and a transaction deletes only strings. "
                     f"If it is not needed: kv delete {shlex.quote(name)} --all-types"
                 )
-            if original is None:
-                listing.extra.append(info.key)
-            else:
+            if original is not None:
                 listing.common.append(info)
+            elif is_done_key(info.key, self.prefix):
+                possible_records.append(info)
+            else:
+                listing.extra.append(info.key)
             if len(listing.extra) > limits.LARGE_TXN_OPS_MAX:
                 break
+
+        listing.extra.extend(info.key for info in await without_records_of_once(client, possible_records, self.prefix))
         return listing
 
     def _covers(self, key: bytes) -> bool:
-        if is_done_key(key, self.prefix):  # without it, a job would run again
-            return False
         return self.tree is None or self.tree.covers(self.renaming.strip + key.removeprefix(self.prefix))
+
+
+async def without_records_of_once(client: AsyncClient, infos: list[KeyInfo], prefix: bytes) -> list[KeyInfo]:
+    """`infos` without the records of finished runs below `prefix`. If one were deleted, its job would run again."""
+    candidates = [info.key for info in infos if info.type == "string" and is_done_key(info.key, prefix)]
+    records = await stored_records(client, candidates)
+    spared = {key for key, record in records.items() if is_done_record(key, record, prefix)}
+    return [info for info in infos if info.key not in spared]
+
+
+async def stored_records(client: AsyncClient, keys: Sequence[bytes]) -> dict[bytes, Record]:
+    """The records of those of the strings `keys` that exist."""
+    records = {}
+    for key, record in zip(keys, await client.batch([Get(key, "quorum") for key in keys]), strict=True):
+        if isinstance(record, Exception):
+            raise record
+        if isinstance(record, Record):
+            records[key] = record
+    return records

@@ -20,11 +20,14 @@ _GETS_PER_BATCH: Final = 2_048  # the client sends them as several concurrent re
 
 
 class Fingerprint(NamedTuple):
-    """The contents and the deadline of a key. `elements` counts those that `digest` covers."""
+    """The contents and the deadline of a key. `elements` counts those that `digest` covers. `revision` is that of the
+    last change of a stored string, if it is known.
+    """
 
     digest: int | bytes
     expires_at_ms: int | None
     elements: int = 0
+    revision: int = 0
 
     @property
     def is_string(self) -> bool:
@@ -35,11 +38,10 @@ class Fingerprint(NamedTuple):
 _OTHER_TYPE: Final = Fingerprint(0, None)  # of a key of which it is only known that it is no string
 
 
-def of_string(value: bytes, expires_at_ms: int | None = None) -> Fingerprint:
+def of_string(value: bytes, expires_at_ms: int | None = None, revision: int = 0) -> Fingerprint:
     """The fingerprint of a string. Its digest is bytes, and so differs from that of any other type."""
-    if len(value) < _SHORT_STRING_BYTES:
-        return Fingerprint(value, expires_at_ms)
-    return Fingerprint(blake2b(value, digest_size=_SHORT_STRING_BYTES).digest(), expires_at_ms)
+    digest = value if len(value) < _SHORT_STRING_BYTES else blake2b(value, digest_size=_SHORT_STRING_BYTES).digest()
+    return Fingerprint(digest, expires_at_ms, 0, revision)
 
 
 def add_part(fingerprints: dict[bytes, Fingerprint], part: KeyPart, expires_at_ms: int | None) -> None:
@@ -94,7 +96,7 @@ async def stored_strings(client: AsyncClient, strings: Mapping[bytes, Fingerprin
             elif isinstance(record, Exception):
                 raise record
             elif isinstance(record, Record):
-                stored[key] = of_string(record.value)
+                stored[key] = of_string(record.value, revision=record.mod_revision)
 
     # A get does not show a deadline, but a listing does.
     equal = {key for key, copy in stored.items() if copy.digest == strings[key].digest}

@@ -186,6 +186,7 @@ class Importer:
 
         summary = self.summary
         unknown_before = summary.unknown
+        retries_before = self._client.retries
         summary.unknown = len(transaction.items) + len(transaction.extra)  # this stays if the request is cut off
         try:
             with self._reporting_stall():
@@ -197,6 +198,8 @@ class Importer:
                 summary.fatal = error
             elif error.exit_code != Exit.UNKNOWN:
                 summary.unknown = unknown_before
+            if isinstance(error, UpgradeIncomplete):  # the import takes another way, so nothing was amiss
+                summary.retries -= self._client.retries - retries_before
             raise
         summary.unknown = 0
         if not done:

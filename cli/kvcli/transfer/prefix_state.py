@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from kvcli import output
 from kvcli.transfer.exporter import is_lock
 from kvstore.client import AsyncClient
-from kvstore.client._calls.lock_queue import is_done_key
+from kvstore.client._calls.lock_queue import is_done_record
 from kvstore.client.mirror import AsyncMirror
 from kvstore.client.results import key_json, text_json
 from kvstore.model.results import Record
@@ -38,7 +38,7 @@ class PrefixState(AsyncMirror[tuple[bytes, Record]]):
         return os.fsdecode(key)  # the usual name can be the same for two keys, if one is not UTF-8
 
     def _ignores(self, key: bytes, record: Record) -> bool:
-        return is_lock(key, record.lease) or is_done_key(key, self._prefix)
+        return is_lock(key, record.lease) or is_done_record(key, record, self._prefix)
 
     def _warn(self, message: str) -> None:
         output.message(message)

@@ -3,19 +3,23 @@
 It writes only what differs, and so depends on what was read before it. Its comparison fails if any key that it writes,
 keeps or would delete has changed since. The import then starts again, and two imports act as if one came after the
 other.
+
+A key that keeps changing must not stop the import. So a repetition does not compare the keys that it writes or
+deletes: their former values do not matter. That is not done at first, because it could repeat the changes of an equal
+import. From the second repetition on, an equal key that was written since the previous attempt is written too.
 """
 
+import math
 from collections.abc import Iterable, Sequence, Set
 from typing import Final, NamedTuple
 
 from kvcli.transfer.changes import Changes, Contents, changes_of
-from kvcli.transfer.extra_keys import Listing, Scope
+from kvcli.transfer.extra_keys import Listing, Scope, stored_records
 from kvcli.transfer.items import Item, Problem
 from kvcli.transfer.spans import end_after
 from kvstore import limits
-from kvstore.client import AsyncClient, Get, txn
+from kvstore.client import AsyncClient, txn
 from kvstore.errors import Forbidden, LocalError
-from kvstore.model.results import Record
 
 TOO_LARGE: Final = (
     f"one transaction takes at most {limits.LARGE_TXN_OPS_MAX - 1:,} changes and {limits.TXN_BODY_BYTES_MAX >> 20} MiB"
@@ -110,28 +114,27 @@ class Update:
         if not self._keys:
             return Changes()
 
+        busy_after = self._since if self._comparisons >= 2 else math.inf
         first = next(iter(self._keys))
         page = await self._client.range(start=first, end=end_after(first), count_only=True, level="quorum")
         self._since = page.revision
         if self._scope is not None:
             self._listing = await self._scope.listing(self._client, self.contents)
 
-        changes = await changes_of(self._client, self.contents)
+        changes = await changes_of(self._client, self.contents, busy_after=busy_after)
         changes.deleted = self._listing.extra
         self.differing = {*changes.added, *changes.changed}
         self._comparisons += 1
         return changes
 
     def _unchanged(self) -> txn.Condition:
+        ignored = {*self.differing, *self._listing.extra} if self._comparisons > 1 else set()
         if self._scope is None:
-            # Comparing a key that is written only saves a put, if another import has made the same change. So a
-            # repetition leaves those out: one busy key would otherwise stop the import.
-            keys = self._keys if self._comparisons == 1 else self._keys - self.differing
-            return txn.unchanged(self._since, keys=list(keys))
+            return txn.unchanged(self._since, keys=[key for key in self._keys if key not in ignored])
 
         # Below a prefix, keys with a lease count only if they are named: most are locks.
-        leased = [info.key for info in self._listing.common if info.lease]
-        return txn.unchanged(self._since, leased, self._scope.prefix, self._scope.patterns)
+        leased = [info.key for info in self._listing.common if info.lease and info.key not in ignored]
+        return txn.unchanged(self._since, leased, self._scope.prefix, self._scope.patterns, except_keys=ignored)
 
     async def _witness(self) -> txn.Condition:
         """A comparison that fails if another import has written all of its keys and deleted the others.
@@ -142,13 +145,7 @@ class Update:
         if not keys:
             return ~txn.exists(next(iter(self._keys)))
 
-        revisions = {}
-        for key, record in zip(keys, await self._client.batch([Get(key, "quorum") for key in keys]), strict=True):
-            if isinstance(record, Exception):
-                raise record
-            if isinstance(record, Record):
-                revisions[key] = record.mod_revision
-
+        revisions = {key: record.mod_revision for key, record in (await stored_records(self._client, keys)).items()}
         witness = min(revisions, key=revisions.__getitem__, default=None)
         if witness is None or revisions[witness] > self._since:  # all have changed since they were listed
             raise Overtaken

@@ -6,14 +6,13 @@ from typing import Final
 
 from kvcli import limits, output
 from kvcli.display.progress import Progress
-from kvcli.transfer.extra_keys import EMPTY_SOURCE, CannotDelete
+from kvcli.transfer.extra_keys import EMPTY_SOURCE, CannotDelete, without_records_of_once
 from kvcli.transfer.fingerprints import Fingerprint, add_part, same_deadline, stored_fingerprints
 from kvcli.transfer.items import Problem
 from kvcli.transfer.records import now_ms
 from kvcli.transfer.redis_source import RedisSource, ServerState, SourceError
 from kvcli.transfer.summary import Comparison, Summary
 from kvstore.client import AsyncClient, KeyInfo, LevelName
-from kvstore.client._calls.lock_queue import is_done_key
 from kvstore.errors import Forbidden, LocalError
 from kvstore.model.dumps import database_of
 from kvstore.model.settings import database_bytes_max, eviction_setting_name
@@ -184,9 +183,9 @@ async def extra_keys(
             continue
         # A copy expires a little later than its original.
         is_expiring = info.ttl_ms is not None and info.ttl_ms <= limits.IMPORT_DEADLINE_LATE_MS_MAX
-        if not (is_expiring and info.key in redis.copied) and not is_done_key(info.key, redis.prefix):
+        if not (is_expiring and info.key in redis.copied):
             extra.append(info)
-    return extra
+    return await without_records_of_once(client, extra, redis.prefix)
 
 
 async def delete_extra_keys(

@@ -26,6 +26,8 @@ CLIENT_LOCKS_JOINING_MAX: Final = 32
 _LEASE_ID: Final = re.compile(rb"[0-9a-f]{16}")
 _CLOSED: Final = "the client was closed while it waited for the lock"
 _DONE: Final = b".done/"
+DONE_MARK: Final = b"kvstore once: "
+"""The beginning of the value of a `done_key`. It sets the key apart from a user's key of the same form."""
 _FIRST_PAGE_KEYS: Final = 4
 
 
@@ -71,6 +73,11 @@ def is_done_key(key: bytes, prefix: bytes = b"") -> bool:
     so they are ordinary ones there.
     """
     return _DONE in key.removeprefix(prefix)
+
+
+def is_done_record(key: bytes, record: Record, prefix: bytes) -> bool:
+    """Whether a lock has written this record for a finished run. For `prefix`, see `is_done_key`."""
+    return is_done_key(key, prefix) and record.value.startswith(DONE_MARK)
 
 
 def belongs_to_lock(key: bytes, record: Record) -> bool:

@@ -80,6 +80,14 @@ def test_locks_neither_appear_nor_cause_a_run(kv, client):
         assert next_run() == (revision, [{"key": "app/a", "value": "1"}, server])
 
 
+def test_own_keys_that_are_named_like_records_of_once_appear(kv, client):
+    client.put("app/tasks.done/1", "")
+
+    lines = kv("watch", "--prefix", "app/", "--state", "--limit", "1", "--", "cat")
+
+    assert [json.loads(line)["key"] for line in lines.splitlines()] == ["app/tasks.done/1"]
+
+
 def test_records_of_once_appear_if_the_prefix_names_them(kv):
     kv("lock", "nightly", "--once", "today", "--", "true")
 

@@ -278,8 +278,54 @@ def test_busy_key_does_not_stop_an_import_that_overwrites_it(store, monkeypatch,
     assert (done.exit_code, store.values(), len(sent)) == (Exit.OK, {"busy": b"mine", "same": b"1"}, 2)
 
 
+@pytest.mark.parametrize(
+    ("key", "value", "options"),
+    [
+        pytest.param("app/a", "rival", {}, id="overwritten"),
+        pytest.param("app/a", "rival", {"ttl": 600}, id="overwritten, with a lease"),
+        pytest.param("app/extra", "rival", {}, id="deleted"),
+        pytest.param("app/extra", "rival", {"ttl": 600}, id="deleted, with a lease"),
+        pytest.param("app/same", "1", {}, id="kept"),
+    ],
+)
+def test_busy_key_does_not_stop_an_import_that_deletes(store, monkeypatch, key, value, options):
+    imported(store, {"a": "old", "extra": "old", "quiet": "1", "same": "1"}, "--prefix app/")
+    before_transactions(monkeypatch, lambda client: client.put(key, value, **options), times=999)
+
+    done = imported(store, {"a": "mine", "quiet": "1", "same": "1"}, f"{MIRROR} --give-up 3")
+
+    assert (done.exit_code, store.values()) == (Exit.OK, {"app/a": b"mine", "app/quiet": b"1", "app/same": b"1"})
+    assert "app/quiet" not in written_since(store, 1)
+
+
+def test_key_that_is_rewritten_with_the_same_value_does_not_stop_an_import(store, monkeypatch):
+    imported(store, {"same": "1"})
+    before_transactions(monkeypatch, lambda client: client.put("same", "1"), times=999)
+
+    assert imported(store, {"a": "1", "same": "1"}, "--give-up 3").exit_code == Exit.OK
+
+
+@pytest.mark.parametrize("step", [txn.Put("app/new", "rival"), txn.Put("app/same", "rival"), txn.Delete("app/same")])
+def test_another_import_is_noticed_although_a_key_is_busy(store, monkeypatch, step):
+    async def rival(client):
+        await client.txn(then=[txn.Put("app/a", "rival"), *[step] * (len(sent) == 2)])
+
+    imported(store, {"a": "old", "same": "1"}, "--prefix app/")
+    sent = before_transactions(monkeypatch, rival, times=999)
+
+    done = imported(store, {"a": "mine", "same": "1"}, f"{MIRROR} --give-up 3")
+
+    assert (done.exit_code, store.values(), len(sent)) == (Exit.OK, {"app/a": b"mine", "app/same": b"1"}, 3)
+
+
 def test_records_of_once_are_deleted_only_if_the_prefix_names_them(store):
-    imported(store, {"nightly.done/monday": "", "nightly.done/tuesday": "", "old": "1"}, "--prefix app/")
+    async def run_jobs(client):
+        for label in ("monday", "tuesday"):
+            async with client.lock("app/nightly", once=label):
+                pass
+
+    store.run_with_client(run_jobs)
+    imported(store, {"tasks.done/empty": "", "tasks.done/text": "1", "old": "1"}, "--prefix app/")
 
     imported(store, {"a": "1"}, MIRROR)
     assert store.keys() == ["app/a", "app/nightly.done/monday", "app/nightly.done/tuesday"]
@@ -310,11 +356,11 @@ def test_slow_comparison_is_not_reported_as_a_stall_of_writes(store, monkeypatch
 
 
 def test_import_gives_up_if_it_is_always_overtaken(store, monkeypatch):
-    sent = before_transactions(monkeypatch, lambda client: client.put("app/a", "rival"), times=999)
+    sent = before_transactions(monkeypatch, lambda client: client.put(f"app/{len(sent)}", "rival"), times=999)
 
     done = imported(store, {"a": "mine", "b": "mine"}, f"{MIRROR} --give-up 3")
 
-    assert (done.exit_code, store.values(), len(sent) > 1) == (Exit.INVALID, {"app/a": b"rival"}, True)
+    assert (done.exit_code, set(store.values().values()), len(sent) > 1) == (Exit.INVALID, {b"rival"}, True)
     assert "gave up: another client changes the keys of this import. The same" in done.messages
 
 
@@ -322,7 +368,8 @@ def test_import_gives_up_if_it_is_always_overtaken(store, monkeypatch):
 @pytest.mark.parametrize("options", ["--prefix app/", MIRROR])
 def test_before_the_upgrade_every_key_is_written_at_one_revision(store, options):
     for revision in (1, 2):
-        assert imported(store, {"a": "1", "b": "1"}, options).exit_code == Exit.OK
+        done = imported(store, {"a": "1", "b": "1"}, f"{options} -o json")
+        assert (done.exit_code, json.loads(done.output)["retries"]) == (Exit.OK, 0)
         assert (machine(store).revision, written_since(store, revision - 1)) == (revision, ["app/a", "app/b"])
 
 

@@ -137,11 +137,13 @@ async def test_keys_that_only_the_copy_has_are_reported_or_deleted(kv, store: Me
 
 async def test_deleting_extra_keys_spares_locks_and_protected_keys(kv, store: MemoryStore, redis: str) -> None:
     spared = [b"__protected__/app/config/", b"app/config/a", b"apple", b"__db2__:app/a", b"app/job.done/1"]
-    fill(store, *(KeyPart(key, "string", [b""]) for key in [*spared, b"app/stale"]))
+    stale = [b"app/stale", b"app/tasks.done/1"]
+    fill(store, *(KeyPart(key, "string", [b""]) for key in [*spared, *stale]))
+    fill(store, KeyPart(b"app/job.done/1", "string", [b"kvstore once: pid 7"]))
     apply(store, commands.put(b"app/lock", b"", None, None, apply(store, commands.grant(10_000)).revision))
 
     await kv(f"import redis://{redis}/1 --database 0 --prefix app/ --delete-extra")
-    assert [key for key in [*spared, b"app/lock", b"app/stale"] if not store.machine.get(key)] == [b"app/stale"]
+    assert [key for key in [*spared, b"app/lock", *stale] if not store.machine.get(key)] == stale
 
 
 async def test_keys_that_all_have_the_prefix_need_strip_prefix(kv, store: MemoryStore, redis: str) -> None:
