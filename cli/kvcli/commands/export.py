@@ -41,9 +41,9 @@ def export(
     reads all formats. Held locks and elections are left out. Format env holds only strings that do not expire: at
     any other key it fails, and prints nothing.
 
-    FILE appears only when it is complete, and only its owner can read it. Other output that is cut off is not valid
-    JSON, so 'kv import' notices it. What a slow reader has not taken yet waits in an encrypted temporary file. On a
-    terminal, control characters are escaped.
+    FILE appears only when it is complete, and only its owner can read it. If the export fails or is killed, its
+    output to a pipe is not valid JSON, so 'kv import' notices it. What a slow reader has not taken yet waits in an
+    encrypted temporary file. On a terminal, control characters are escaped.
 
     All strings are of one revision, except at level one. Each other key is as it was at one moment: 'kv snapshot save'
     copies all keys at once.
