@@ -1,21 +1,11 @@
 """Append-only lists: read a list, then write it back with one more element if its revision is unchanged."""
 
 import json
-from collections.abc import Iterable
 from typing import Final
 
 from kvjepsen.checking import appends
 from kvjepsen.records import History
-from kvjepsen.workloads.workload import (
-    READ_S_MAX,
-    WRITE_S_MAX,
-    Check,
-    KeyPool,
-    Worker,
-    Workload,
-    WorkloadContext,
-    make_check,
-)
+from kvjepsen.workloads.workload import READ_S_MAX, WRITE_S_MAX, Check, Worker, Workload, WorkloadContext, make_check
 from kvstore.client import WriteResult
 from kvstore.errors import KvError, PreconditionFailed
 
@@ -33,10 +23,7 @@ class Append(Workload):
 
     def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
         super().__init__(context, rate_hz)
-        self._key_pool = KeyPool(self.name, _ACTIVE_KEYS, _OPS_PER_LIST)
-
-    def keys(self) -> Iterable[str]:
-        return self._key_pool.keys
+        self._key_pool = self._new_pool(self.name, _ACTIVE_KEYS, _OPS_PER_LIST)
 
     async def run_operation(self, worker: Worker) -> None:
         key = self._key_pool.pick(worker.rng)

@@ -17,7 +17,6 @@ from kvjepsen.workloads.workload import (
     REDIS,
     WRITE_S_MAX,
     Check,
-    KeyPool,
     Worker,
     Workload,
     WorkloadContext,
@@ -43,11 +42,8 @@ class Counters(Workload):
         super().__init__(context, rate_hz)
         prefixes = {HTTP: self.name, REDIS: f"{self.name}/{REDIS}"}
         self._key_pool = {
-            protocol: KeyPool(prefixes[protocol], _ACTIVE_KEYS, _OPS_PER_COUNTER) for protocol in self.protocols
+            protocol: self._new_pool(prefixes[protocol], _ACTIVE_KEYS, _OPS_PER_COUNTER) for protocol in self.protocols
         }
-
-    def keys(self) -> Iterable[str]:
-        return [key for pool in self._key_pool.values() for key in pool.keys]
 
     def redis_keys(self) -> Iterable[str]:
         return self._key_pool[REDIS].keys

@@ -6,7 +6,6 @@ committed: only from then on must every read at QUORUM show it.
 
 import asyncio
 import time
-from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -43,11 +42,7 @@ class ExpiringKeys(Workload):
 
     def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
         super().__init__(context, rate_hz)
-        self._keys: list[str] = []
         self._unexpired: list[str] = []
-
-    def keys(self) -> Iterable[str]:
-        return self._keys
 
     async def run_operation(self, worker: Worker) -> None:
         if not self._unexpired or worker.rng.random() < _WRITES_SHARE:

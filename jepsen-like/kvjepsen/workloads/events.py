@@ -6,7 +6,6 @@ its time from the event loop.
 
 import asyncio
 import random
-from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any, ClassVar, Final
@@ -19,7 +18,6 @@ from kvjepsen.workloads.workload import (
     READ_S_MAX,
     WRITE_S_MAX,
     Check,
-    KeyPool,
     Worker,
     Workload,
     WorkloadContext,
@@ -57,16 +55,9 @@ class Streams(Workload):
 
     def __init__(self, context: WorkloadContext, rate_hz: float, prefix: str = name) -> None:
         super().__init__(context, rate_hz)
-        self._key_pool = KeyPool(prefix, self.active_streams, _OPS_PER_STREAM)
-        self._webhook_pool = KeyPool(f"{prefix}/sent", slots=1, ops_per_key=_OPS_PER_WEBHOOK_STREAM)
+        self._key_pool = self._new_pool(prefix, self.active_streams, _OPS_PER_STREAM)
+        self._webhook_pool = self._new_pool(f"{prefix}/sent", 1 if context.receiver else 0, _OPS_PER_WEBHOOK_STREAM)
         self._with_group: set[str] = set()  # the streams whose consumer group or webhook is known to exist
-
-    def keys(self) -> Iterable[str]:
-        return [*self._key_pool.keys, *self._webhook_keys]
-
-    @property
-    def _webhook_keys(self) -> list[str]:
-        return [] if self.context.receiver is None else self._webhook_pool.keys
 
     async def run_operation(self, worker: Worker) -> None:
         rng = worker.rng
@@ -179,7 +170,7 @@ class Streams(Workload):
 
             worker = Worker(self.context, FINAL, node, client, random.Random(0))
             until = now() + _WEBHOOK_DELIVERY_S_MAX
-            for key in self._webhook_keys:
+            for key in self._webhook_pool.keys:
                 has_webhook = key in self._with_group
                 while has_webhook and now() < until and not await _is_delivered(client, key):
                     await asyncio.sleep(_IDLE_S / 4)

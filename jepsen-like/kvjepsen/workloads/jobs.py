@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-from collections.abc import Iterable
 from typing import Any, Final
 
 from kvjepsen.checking import jobs
@@ -29,9 +28,6 @@ class Jobs(Workload):
         super().__init__(context, rate_hz)
         self._acknowledged: set[int] = set()
         self._taken: set[int] = set()
-
-    def keys(self) -> Iterable[str]:
-        return ()
 
     async def run_operation(self, worker: Worker) -> None:
         if worker.rng.random() < 0.55:

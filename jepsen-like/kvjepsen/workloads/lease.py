@@ -3,7 +3,6 @@ renewing.
 """
 
 import time
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -36,12 +35,8 @@ class LeasedKeys(Workload):
 
     def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
         super().__init__(context, rate_hz)
-        self._keys: list[str] = []
         self._leased: dict[Worker, _LeasedKey] = {}
         self._abandoned: list[str] = []
-
-    def keys(self) -> Iterable[str]:
-        return self._keys
 
     async def run_operation(self, worker: Worker) -> None:
         leased = self._leased.get(worker)

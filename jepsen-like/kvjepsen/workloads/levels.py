@@ -5,7 +5,6 @@ It checks R + W > N, writes at ONE that lose to newer writes, the staleness of r
 
 import asyncio
 import json
-from collections.abc import Iterable
 from contextlib import AsyncExitStack
 from typing import Final
 
@@ -15,7 +14,6 @@ from kvjepsen.workloads.workload import (
     READ_S_MAX,
     WRITE_S_MAX,
     Check,
-    KeyPool,
     Worker,
     Workload,
     WorkloadContext,
@@ -45,7 +43,9 @@ class Levels(Workload):
 
     def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
         super().__init__(context, rate_hz)
-        self._key_pool = {level: KeyPool(f"{self.name}/{level}", _ACTIVE_KEYS, _OPS_PER_KEY) for level in _LEVELS}
+        self._key_pool = {
+            level: self._new_pool(f"{self.name}/{level}", _ACTIVE_KEYS, _OPS_PER_KEY) for level in _LEVELS
+        }
         self._readers: dict[str, AsyncClient] = {}
 
     async def run(self) -> None:
@@ -54,9 +54,6 @@ class Levels(Workload):
                 reader = self.context.access.client([endpoint], sessions=False)
                 self._readers[name] = await stack.enter_async_context(reader)
             await super().run()
-
-    def keys(self) -> Iterable[str]:
-        return [key for pool in self._key_pool.values() for key in pool.keys]
 
     async def run_operation(self, worker: Worker) -> None:
         rng = worker.rng

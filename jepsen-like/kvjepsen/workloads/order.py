@@ -1,6 +1,5 @@
 """A workload whose clients mix levels on keys of their own, and expect their requests to keep their order."""
 
-from collections.abc import Iterable
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import Final
@@ -26,16 +25,12 @@ class Order(Workload):
 
     def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
         super().__init__(context, rate_hz / (2 * _PAIRS_PER_KEY))
-        self._keys: list[str] = []
         self._moving: dict[str, Worker] = {}
         self._clients = AsyncExitStack()
 
     async def run(self) -> None:
         async with self._clients:
             await super().run()
-
-    def keys(self) -> Iterable[str]:
-        return self._keys
 
     async def run_operation(self, worker: Worker) -> None:
         rng = worker.rng

@@ -1,7 +1,6 @@
 """Registers: read, write, compare-and-set, delete and recreate, over any protocol. Every written value is unique."""
 
 import json
-from collections.abc import Iterable
 from typing import Final
 
 from kvjepsen.checking import written
@@ -14,7 +13,6 @@ from kvjepsen.workloads.workload import (
     READ_S_MAX,
     WRITE_S_MAX,
     Check,
-    KeyPool,
     Operation,
     ReadResult,
     RegisterClient,
@@ -46,10 +44,7 @@ class Register(Workload):
 
     def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
         super().__init__(context, rate_hz)
-        self._key_pool = KeyPool(self.name, _ACTIVE_KEYS, _OPS_PER_KEY)
-
-    def keys(self) -> Iterable[str]:
-        return self._key_pool.keys
+        self._key_pool = self._new_pool(self.name, _ACTIVE_KEYS, _OPS_PER_KEY)
 
     def worker_operations(self) -> list[Operation]:
         # The other clients of an isolated leader soon wait for a write, and so would miss its stale reads.

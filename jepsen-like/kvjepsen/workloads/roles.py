@@ -4,7 +4,7 @@ user.
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -27,9 +27,6 @@ class Roles(Workload):
     title = "no request is served under a role that has been revoked"
     workers = 4
     needs_auth = True
-
-    def keys(self) -> Iterable[str]:
-        return ()
 
     async def run_operation(self, worker: Worker) -> None:
         """Create a user, then alternately grant and revoke its role.

@@ -1,21 +1,11 @@
 """Sets: each element is a key under the set's prefix, and a read is a range request at a single revision."""
 
 import json
-from collections.abc import Iterable
 from typing import Any, Final
 
 from kvjepsen.checking import set_full
 from kvjepsen.records import History
-from kvjepsen.workloads.workload import (
-    READ_S_MAX,
-    WRITE_S_MAX,
-    Check,
-    KeyPool,
-    Worker,
-    Workload,
-    WorkloadContext,
-    make_check,
-)
+from kvjepsen.workloads.workload import READ_S_MAX, WRITE_S_MAX, Check, Worker, Workload, WorkloadContext, make_check
 from kvstore.client import LevelName
 from kvstore.client.results import RangePage
 
@@ -32,10 +22,7 @@ class Sets(Workload):
 
     def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
         super().__init__(context, rate_hz)
-        self._key_pool = KeyPool(self.name, _ACTIVE_KEYS, _OPS_PER_SET)
-
-    def keys(self) -> Iterable[str]:
-        return self._key_pool.keys
+        self._key_pool = self._new_pool(self.name, _ACTIVE_KEYS, _OPS_PER_SET)
 
     async def run_operation(self, worker: Worker) -> None:
         key = self._key_pool.pick(worker.rng)

@@ -311,6 +311,7 @@ class Workload(ABC):
         self.context = context
         self.protocols = [protocol for protocol in context.protocols if protocol in self.supported_protocols]
         self._mean_pause_s = self.workers / rate_hz  # between two operations of one worker
+        self._keys: list[str] = []  # for the final reads
         self._values = itertools.count(1)  # for writes that must be unique
         self._receipts: list[tuple[Line, str]] = []  # the invocation and the receipt id of each write at ONE
 
@@ -428,9 +429,13 @@ class Workload(ABC):
         """Return the keys for the final reads over the Redis protocol; by default, all of them."""
         return self.keys()
 
-    @abstractmethod
     def keys(self) -> Iterable[str]:
-        """Return all keys that the workload has used."""
+        """Return the keys for the final reads."""
+        return self._keys
+
+    def _new_pool(self, prefix: str, slots: int, ops_per_key: int) -> KeyPool:
+        """Return a pool whose keys get final reads."""
+        return KeyPool(prefix, slots, ops_per_key, self._keys.append)
 
     @abstractmethod
     async def run_operation(self, worker: Worker) -> None:
@@ -445,16 +450,19 @@ class Workload(ABC):
 class KeyPool:
     """A fixed number of active keys. Each is replaced by a new key after `ops_per_key` operations."""
 
-    def __init__(self, prefix: str, slots: int, ops_per_key: int) -> None:
+    def __init__(self, prefix: str, slots: int, ops_per_key: int, on_new_key: Callable[[str], None]) -> None:
+        self.keys: list[str] = []  # all so far
         self._prefix = prefix
         self._ops_per_key = ops_per_key
-        self._keys: list[str] = []
+        self._on_new_key = on_new_key
         self._used = [0] * slots  # the number of operations on each slot's key
         self._open = [self._new_key() for _ in range(slots)]  # each slot's key
 
     def _new_key(self) -> str:
-        self._keys.append(f"{self._prefix}/{len(self._keys)}")
-        return self._keys[-1]
+        key = f"{self._prefix}/{len(self.keys)}"
+        self.keys.append(key)
+        self._on_new_key(key)
+        return key
 
     def pick(self, rng: random.Random) -> str:
         """Pick the key for the next operation."""
@@ -464,11 +472,6 @@ class KeyPool:
             self._open[slot] = self._new_key()
         self._used[slot] += 1
         return self._open[slot]
-
-    @property
-    def keys(self) -> list[str]:
-        """All keys created so far."""
-        return list(self._keys)
 
 
 def make_check(name: str, promise: str, result: Result, history: History) -> Check:

@@ -71,7 +71,7 @@ class SimTransport:
         return Reply(stream.status, stream.headers, body)
 
     async def open(self, endpoint: str, request: Request, *, begin_s: float, idle_s: float) -> _Stream:
-        node = urlsplit(endpoint).hostname or endpoint
+        node = str(urlsplit(endpoint).hostname)
         try:
             reader, writer = self._hosts.open_streams(node, "v1")
         except ConnectionRefusedError as error:

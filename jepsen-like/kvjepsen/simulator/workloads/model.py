@@ -13,11 +13,10 @@ from kvjepsen.checking import replay
 from kvjepsen.checking.replay.unchanged import Retention
 from kvjepsen.records import ANY_NODE, NEVER, Pairing, Recorder
 from kvjepsen.simulator.checks.early_expiry import early_expiry_from_s
-from kvjepsen.simulator.checks.history import Violation
 from kvjepsen.simulator.environment.protocols import ProtocolHosts
-from kvjepsen.simulator.environment.transport import SimTransport
+from kvjepsen.simulator.environment.transport import SimTransport, urls_of
 from kvjepsen.simulator.planning.plan import FAULT_PHASE_S, Schedule
-from kvjepsen.simulator.workloads.base import SimWorkload
+from kvjepsen.simulator.workloads.base import SimWorkload, raise_first_finding
 from kvjepsen.workloads.model.clients import Client, Clients, Environment
 from kvjepsen.workloads.model.requests import Generator, Sizes
 from kvjepsen.workloads.model.watchers import Follower, visit, watch_over_http
@@ -62,7 +61,7 @@ class ModelWorkload(SimWorkload):
         return round(self._cluster.time.now * 1e9)
 
     def _nodes(self) -> Mapping[str, str]:
-        return {name: name for name in sorted(self._cluster.processes) or self._cluster.endpoints}
+        return urls_of(sorted(self._cluster.processes) or self._cluster.endpoints)
 
     @property
     def _is_active(self) -> bool:
@@ -126,11 +125,7 @@ class ModelWorkload(SimWorkload):
         )
         result = replay.check(history, early_from_ns, retention)
         self._counts = {"model_responses": result.responses, "model_unjudged": result.unjudged}
-
-        if result.findings:
-            kind, problem, lines = result.findings[0]
-            requests = [f"{op.value} at {op.node}" for op in history.operations if op.i in lines]
-            raise Violation(f"the model objects ({kind}): {problem:.1500}: {'; '.join(requests):.1500}")
+        raise_first_finding("the model", result, history)
 
     def counts(self) -> Mapping[str, int]:
         return self._counts

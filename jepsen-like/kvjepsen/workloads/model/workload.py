@@ -4,7 +4,7 @@ import asyncio
 import math
 import random
 import time
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final
@@ -88,9 +88,6 @@ class Model(Workload):
 
     def _nodes(self) -> Mapping[str, str]:
         return self.context.nodes
-
-    def keys(self) -> Iterable[str]:
-        return ()  # its final reads are ranges
 
     async def run(self) -> None:
         revision = None
