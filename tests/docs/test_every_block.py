@@ -62,6 +62,7 @@ TEST_FILE_BY_PAGE = {
     },
     ("docs/operations/hosts.md", "sh"): "tests/e2e/operations/test_apply.py",
     ("docs/operations/upgrades.md", "sh"): "tests/e2e/operations/test_apply.py",
+    ("docs/operations/full-stop.md", "sh"): "tests/e2e/operations/test_apply.py",
     ("docs/runbooks/deleted-prefix.md", "sh"): "tests/e2e/manual/test_incident_runbooks.py",
     ("docs/runbooks/leaked-password.md", "sh"): "tests/e2e/manual/test_incident_runbooks.py",
     ("docs/guides/redis-failover.md", "python"): "tests/e2e/redis/test_redis_failover.py",

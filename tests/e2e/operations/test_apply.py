@@ -20,9 +20,10 @@ from tests.support.steady import wait_for
 NAMES = ("kv1", "kv2", "kv3")
 DEBIAN_PYTHON = "/usr/bin/python3"
 CHECKSUMS = "find kv-production -type f | sort | xargs sha256sum"
-UPGRADE, HOLD, ROLLBACK, FINALIZE, FULL_STOP = (
+UPGRADE, HOLD, ROLLBACK, FINALIZE = (
     block.text for block in blocks("docs/operations/upgrades.md") if block.language == "sh"
 )
+(FULL_STOP,) = (block.text for block in blocks("docs/operations/full-stop.md"))
 (BY_HAND,) = (block.text for block in blocks("docs/operations/hosts.md"))
 # Runs a command on a terminal, and answers its prompts with a wrong password and then the right one.
 TYPE_PASSWORDS = """
