@@ -1,6 +1,6 @@
 """Runs the project's checks and tests in stages. A stage that fails does not stop the others.
 
-  ./tests/run.sh                  lint, layers, the unit tests, and the core of the store: a few minutes
+  ./tests/run.sh                  lint, layers, the quick unit tests, and the store's core: a few minutes
   ./tests/run.sh --wide           the rest of what CI runs: types, and all other tests that are not long
   ./tests/run.sh --changed        the checks, and the tests that depend on uncommitted changes
   ./tests/run.sh --long           every stage that has not passed on this commit yet: several hours on two cores
@@ -23,7 +23,7 @@ from tests.runner.stages import Size, Stage, all_stages, select, stages_for_chan
 
 ROOT = Path(__file__).parents[2]
 LEFT_OUT = {
-    Size.SHORT: "Left out: types, and most tests of the clients, Redis, etcd, operations and services.\n"
+    Size.SHORT: "Left out: types, slow tests, and most tests of the clients, Redis, etcd, operations and services.\n"
     "./tests/run.sh --wide runs those. ./tests/run.sh --long runs everything, for hours.",
     Size.WIDE: "Left out: the stages of plain ./tests/run.sh. ./tests/run.sh --long runs everything, for hours.",
 }

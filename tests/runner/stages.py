@@ -141,6 +141,57 @@ _CORE_INTEGRATION: Final = (
     "tests/e2e/store/test_level_all.py",
     "tests/integration/http",
 )
+# The costliest tests in those folders. The short run leaves them to the stage `slow`, which CI runs on each Python.
+# Each consistency level and each part of the harness must keep a test in the short run.
+_SLOW: Final = (
+    # Operations, services, and the costlier commands of `kv`.
+    "tests/unit/cluster",
+    "tests/unit/fleet",
+    "tests/unit/node/backups",
+    "tests/unit/node/recovery",
+    "tests/unit/cli/test_chaos_check.py",
+    "tests/unit/cli/test_cli_odds.py",
+    "tests/unit/cli/test_cli_output.py",
+    "tests/unit/cli/test_sources.py",
+    # The tools of the tests themselves.
+    "tests/unit/project/test_fuzz.py",
+    "tests/unit/project/test_plugins.py",
+    "tests/unit/project/test_setup.py",
+    "tests/unit/project/test_time_limit.py",
+    # Many generated or enumerated cases.
+    "tests/property/test_auth_model.py",
+    "tests/property/test_balancing.py",
+    "tests/property/test_checker_mutants.py",
+    "tests/property/test_client_exactly_once.py",
+    "tests/property/test_concurrent_scripts.py",
+    "tests/property/test_export_import.py",
+    "tests/property/test_hostile_files.py",
+    "tests/property/test_redis_equivalence.py",
+    "tests/property/test_routes.py",
+    "tests/unit/client/test_client_sessions.py",
+    "tests/unit/harness/odds/test_odds_over_time.py",
+    "tests/unit/harness/odds/test_odds_report.py",
+    "tests/unit/state/test_counted_memory.py",
+    "tests/unit/state/test_machine_snapshot.py",
+    "tests/unit/state/test_snapshot_of_idempotency.py",
+    "tests/sim/levels/test_client_order.py",
+    "tests/sim/levels/test_level_one_contract.py",
+    "tests/sim/levels/test_level_one_ttl.py",
+    "tests/sim/raft/test_dead_links.py",
+    "tests/sim/raft/test_old_releases.py",
+    "tests/sim/raft/test_reset_calls.py",
+    "tests/sim/storage/test_damaged_files.py",
+    "tests/sim/storage/test_damaged_snapshot.py",
+    # Long simulated times, or much data.
+    "tests/sim/levels/test_member_left_alone.py",
+    "tests/sim/raft/test_health.py",
+    "tests/sim/raft/test_slow_disks.py",
+    "tests/sim/raft/test_slow_links.py",
+    "tests/sim/storage/test_full_follower.py",
+    "tests/sim/storage/test_large_store.py",
+    "tests/sim/storage/test_slow_snapshots.py",
+    "tests/sim/storage/test_small_disks.py",
+)
 
 _SERVER_MUTANTS: Final = "tests/e2e/harness/test_server_mutants.py"
 _SIMULATOR: Final = "tests/sim/harness"
@@ -172,16 +223,17 @@ def _short_stages() -> list[Stage]:
         Stage("lint", _program("ruff", "check", ".")),
         Stage("format", _program("ruff", "format", "--check", ".")),
         Stage("layers", _program("lint-imports")),
-        _tests("unit", *_UNIT, processes=2),
+        _tests("unit", *_UNIT, *_without(*_SLOW), processes=2),
         _tests("integration-core", *_CORE_INTEGRATION, processes=3),
         # It only computes, so it uses the time in which the other two stages collect their tests or wait.
-        replace(_tests("sim-core", *_CORE_SIM, processes=2), starts_with="unit"),
+        replace(_tests("sim-core", *_CORE_SIM, *_without(*_SLOW), processes=2), starts_with="unit"),
     ]
 
 
 def _wide_stages() -> list[Stage]:
     sim = _wide_tests("sim-rest", "tests/sim", *_without(*_CORE_SIM), processes=2)
     return [
+        _wide_tests("slow", *_SLOW, processes=2),
         _wide_tests("integration-rest", *_INTEGRATION, *_without(*_CORE_INTEGRATION), processes=3),
         _wide_tests("browser", "tests/browser", processes=0),  # they share one browser and one cluster
         # CI runs the other wide stages as an ordinary user.

@@ -13,6 +13,7 @@ from kvcluster.production.plan import FORMAT
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import FILE_NAME, Topology
 from tests.support.cli.command_tree import kv
+from tests.support.cluster.cached_wheel import use_cached_wheel
 from tests.support.unreadable import make_unreadable
 
 
@@ -241,6 +242,7 @@ def test_change_uses_the_certificate_of_the_shell_only_if_it_is_for_this_cluster
 
 def test_unreadable_folder_nearby_does_not_stop_a_command_for_another_cluster(monkeypatch):
     make_unreadable(Path("kv-production"), monkeypatch)
+    use_cached_wheel(monkeypatch)
     assert kv("cluster", "init", "kv1", "--dir", "mine")[0] == 0
 
     monkeypatch.setenv("KV_CONFIG", "mine/admin.toml")

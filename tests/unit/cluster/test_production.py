@@ -1,7 +1,6 @@
 """`kv cluster init`, and bundles that are installed below a root prefix. No node runs, and the host is not touched."""
 
 import datetime
-import functools
 import io
 import json
 import re
@@ -34,18 +33,18 @@ from kvstore.node.lineage import token_digest
 from kvstore.tls import authority
 from tests.support.cli.json_shapes import shape_of
 from tests.support.cli.kv_command import Kv
+from tests.support.cluster.cached_wheel import cached_pack, use_cached_wheel
 from tests.support.commands import ROOT
 from tests.support.unreadable import make_unreadable
 
 BACKUP = ROOT / "tests" / "golden" / "releases" / "0.7.0" / "snapshot.kvsnap"
-cached_pack = functools.cache(wheel.pack)
 
 
 @pytest.fixture
 def kv(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[bytes]) -> Kv:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("KV_CONFIG", raising=False)
-    monkeypatch.setattr(wheel, "pack", cached_pack)
+    use_cached_wheel(monkeypatch)
     monkeypatch.setattr(Probe, "metrics", lambda *_: "")  # these hosts do not exist
     monkeypatch.setattr(Directory, "feature_level", lambda _: None)
 
@@ -475,7 +474,7 @@ def test_hosts_get_the_versions_of_the_lock() -> None:
 def test_updated_code_is_not_packed_under_its_earlier_version(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wheel, "__version__", "99.0.0")
     with pytest.raises(PlanError, match=r"is kvstore 99\.0\.0, but it was installed as .* pip install"):
-        cached_pack.__wrapped__()
+        wheel.pack()
 
 
 def test_members_are_named_after_their_hosts() -> None:

@@ -1,11 +1,12 @@
 """A run's HTML report: its contents, their order, and the escaping of recorded text."""
 
+import functools
 import json
 import re
 from html.parser import HTMLParser
 from itertools import count, pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -56,10 +57,23 @@ class Page(HTMLParser):
         return " ".join(" ".join(self.pieces).split())
 
 
-def render_run(directory: Path, kind: str = "passing") -> tuple[str, Page]:
-    write_run(directory, kind)
-    text = report.write(directory).read_text(encoding="utf-8")
-    return text, Page(text)
+class Rendered(NamedTuple):
+    directory: Path
+    text: str
+    page: Page
+
+
+@pytest.fixture(scope="module")
+def render_run(tmp_path_factory: pytest.TempPathFactory):
+    """Renders the report of each kind of run once, for the tests that change nothing in its folder."""
+
+    @functools.cache
+    def render(kind: str) -> Rendered:
+        directory = write_run(tmp_path_factory.mktemp(kind), kind)
+        text = report.write(directory).read_text(encoding="utf-8")
+        return Rendered(directory, text, Page(text))
+
+    return render
 
 
 def edit_results(directory: Path, **fields: Any) -> None:
@@ -80,8 +94,8 @@ def stale_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
         ("vacuous", "Vacuous: the run exercised too little to prove anything"),
     ],
 )
-def test_the_verdict_comes_first(tmp_path: Path, kind: str, expected_text: str) -> None:
-    text, page = render_run(tmp_path, kind)
+def test_the_verdict_comes_first(render_run, kind: str, expected_text: str) -> None:
+    _, text, page = render_run(kind)
 
     body_text = re.sub(r"<[^>]+>", " ", text[text.index("<body>") :])
     symbol, rest = body_text.split(maxsplit=1)
@@ -100,9 +114,9 @@ def test_the_verdict_comes_first(tmp_path: Path, kind: str, expected_text: str) 
     assert "--seed 7" in page.text
 
 
-def test_report_names_every_fault_check_and_skip(tmp_path: Path) -> None:
-    _, page = render_run(tmp_path)
-    results = json.loads((tmp_path / "results.json").read_text(encoding="utf-8"))
+def test_report_names_every_fault_check_and_skip(render_run) -> None:
+    directory, _, page = render_run("passing")
+    results = json.loads((directory / "results.json").read_text(encoding="utf-8"))
 
     for check in results["checks"]:
         assert check["promise"] in page.text
@@ -114,8 +128,8 @@ def test_report_names_every_fault_check_and_skip(tmp_path: Path) -> None:
     assert results["command"] in page.text
 
 
-def test_fault_without_effect_is_marked(tmp_path: Path) -> None:
-    _, page = render_run(tmp_path, "vacuous")
+def test_fault_without_effect_is_marked(render_run) -> None:
+    page = render_run("vacuous").page
     assert page.text.count("19.0 s no observed effect") == 1
     assert "0 operations succeeded while faults were active" in page.text
 
@@ -138,8 +152,8 @@ def test_witness_operations_appear_in_picture_and_table(stale_run: Path) -> None
 
 
 @pytest.mark.parametrize("kind", ["passing", "stale"])
-def test_page_loads_no_external_resources(tmp_path: Path, kind: str) -> None:
-    text, page = render_run(tmp_path, kind)
+def test_page_loads_no_external_resources(render_run, kind: str) -> None:
+    _, text, page = render_run(kind)
     assert not re.search(r"https?://|url\(|@import", text)
     assert {key for _, key, _ in page.attributes} & {"src", "style", "onclick", "onload", "srcset"} == set()
 
@@ -245,22 +259,22 @@ def test_the_page_is_bounded_whatever_was_recorded(tmp_path: Path, payload: str)
     assert 200_000 < size <= limits.REPORT_BYTES_MAX
 
 
-def test_excess_timeline_marks_are_omitted_with_a_note(tmp_path: Path) -> None:
+def test_excess_timeline_marks_are_omitted_with_a_note(render_run) -> None:
     many = [Point(float(at % 997), float(at // 997) * 2) for at in range(100_000)]
     kept, shown = _downsample({"ok": many, "fail": many[:40], "info": []})
     assert shown == sum(map(len, kept.values())) <= limits.REPORT_POINTS_MAX
     assert len(kept["fail"]) > 15
     assert shown > limits.REPORT_POINTS_MAX / 2
 
-    _, page = render_run(tmp_path)
+    page = render_run("passing").page
     found = re.search(r"([\d,]+) marks stand for ([\d,]+) answered operations", page.text)
     assert found is not None
     assert int(found[1].replace(",", "")) < int(found[2].replace(",", ""))
 
 
-def test_caption_counts_final_reads_separately(tmp_path: Path) -> None:
-    _, page = render_run(tmp_path)
-    answered = [op for op in read_run(tmp_path).history.operations if op.answered_ns is not None]
+def test_caption_counts_final_reads_separately(render_run) -> None:
+    directory, _, page = render_run("passing")
+    answered = [op for op in read_run(directory).history.operations if op.answered_ns is not None]
     final_reads = sum(op.client == FINAL for op in answered)
     assert final_reads > 0
     assert f"{len(answered):,} answered operations ({final_reads:,} of them final reads)" in page.text

@@ -34,6 +34,7 @@ from kvstore.storage.backup_files import BackupDisk, BackupTrailer
 from kvstore.storage.disk import OsDisk, OsFile
 from kvstore.storage.entry import NOOP, REGULAR_ENTRY
 from kvstore.storage.snapshots import SnapshotStore
+from tests.support.cluster.cached_wheel import use_cached_wheel
 from tests.support.long_cases import long_except
 from tests.support.store.backups import busy_machine, write_backup
 from tests.support.store.machines import apply, hint_put, load, new_machine
@@ -354,6 +355,7 @@ def test_recovered_directory_serves_as_a_backup_until_it_is_started(tmp_path, mo
 
     assert main.run(["snapshot", "restore", "recovered", "--name=n1", "--data-dir=new"]) == 0
     assert open_restored(tmp_path / "new", "n1").machine.get(b"two").value == b"pending"
+    use_cached_wheel(monkeypatch)
     assert main.run(["cluster", "init", "kv1", "kv2", "kv3"]) == 0
     assert main.run(["cluster", "restore", "recovered"]) == 0
     assert verify(BackupDisk(), "kv-production/restore.kvsnap")[0].keys == 4

@@ -26,6 +26,7 @@ from kvstore.node.recovery import log_replay, new_cluster
 from kvstore.storage.disk import OsDisk
 from kvstore.storage.entry import REGULAR_ENTRY
 from kvstore.storage.segments import SegmentFiles
+from tests.support.cluster.cached_wheel import use_cached_wheel
 from tests.support.store.backups import busy_machine, write_backup
 from tests.support.store.vaults import line
 
@@ -64,7 +65,7 @@ def recovered_keys(vault=NO_KEYS):
     return b"".join(machine.contents.names(b"", None)).decode()
 
 
-def test_survivors_with_different_keys_of_one_number_are_combined(capfd):
+def test_survivors_with_different_keys_of_one_number_are_combined(capfd, monkeypatch):
     first = Vault(add_key("n1.keys", 7))
     write_member("n1", "a", first)
     write_member("n2", "ab", Vault(add_key("n2.keys", 7)))
@@ -74,6 +75,7 @@ def test_survivors_with_different_keys_of_one_number_are_combined(capfd):
     flag = "--encryption-key-file=" + key_file(Path("n1.keys").read_text() + Path("n2.keys").read_text())
     assert recover("n1", "n2", flag) == 0
     assert recovered_keys(first) == "ab"
+    use_cached_wheel(monkeypatch)
     assert main.run(["cluster", "init", "kv1", "kv2", "kv3"]) == 0
     assert main.run(["cluster", "restore", "new", flag]) == 0
 
