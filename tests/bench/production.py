@@ -63,14 +63,6 @@ LOADS: Final = {
 }
 """Loads that are compared with each other are adjacent, so that they run at nearly the same time."""
 
-_README_TITLES: Final = {
-    "put": "put, 64 clients",
-    "get": "linearizable get, 64 clients",
-    "single-put": "put, one client",
-    "follower-put": "the same, at a follower",
-    "list": "list of 1,111 keys, one client",
-}
-
 
 class Target:
     """A preloaded cluster, which runs until `stack` is closed."""
@@ -150,23 +142,12 @@ def _row(load: Load, ours: list[Sample], theirs: list[Sample]) -> list[str]:
     return cells
 
 
-def _readme_table(kv: Target, etcd: Target) -> str:
-    """An excerpt of the full table."""
-    rows = []
-    for name, title in _README_TITLES.items():
-        ours, theirs = ([sample.rate for sample in target.samples[name]] for target in (kv, etcd))
-        if ours:
-            rows.append([title, markdown.median(ours), markdown.median(theirs), markdown.ratio(ours, theirs)])
-    return markdown.table(["requests per second", kv.system.version, etcd.system.version, "ratio, and its range"], rows)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("loads", nargs="*", default=list(LOADS), metavar="LOAD", help=", ".join(LOADS))
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=10, help="duration of each run")
     markdown.add_page_option(parser)
-    parser.add_argument("--readme", type=Path, help="also write an excerpt into this Markdown file")
     options = parser.parse_args()
     if unknown := set(options.loads) - set(LOADS):
         parser.error(f"{min(unknown)!r} is not one of {', '.join(LOADS)}")
@@ -193,8 +174,6 @@ def main() -> None:
     )
     parts = [caption, markdown.table(header, rows, text_columns=2), *kv.failures, *etcd.failures]
     markdown.publish("\n\n".join(parts), options.page, "production")
-    if options.readme:
-        markdown.publish(_readme_table(kv, etcd), options.readme, "speed")
 
 
 if __name__ == "__main__":

@@ -34,8 +34,8 @@ COMMANDS = {
     "limping": ("--rounds 1 --seconds 1 --faults sync-300 delay loss-20", r"of 100 ms \| \d+ \| \d+ \| [\d,]{3}"),
     "pipelines": ("--rounds 1 --commands 2560", r"`XADD` \| [1-9]"),
     "production": (
-        "http-get follower-put lock list watch python-put --rounds 1 --seconds 0.3 --readme {out}/README.md",
-        r"50 watches \| 1 gRPC \| [1-9](?s:.*)list of 1,111 keys, one client \| [1-9]",
+        "http-get follower-put lock list watch python-put --rounds 1 --seconds 0.3",
+        r"1,111 keys \| 1 gRPC \| [1-9](?s:.*)50 watches \| 1 gRPC \| [1-9]",
     ),
     "scripts": ("--rounds 1 --calls 64", r"queue.* \| 32 \| [1-9]"),
     "size": ("--data-sets 100x100000,requests --systems kvstore", r"B: kvstore \| [1-9](?s:.*)\| kvstore \| \d"),

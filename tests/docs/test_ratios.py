@@ -1,15 +1,15 @@
 """A ratio in a table is the quotient of figures that the table shows, and lies within the range that follows it."""
 
 import re
-from collections.abc import Iterator
 from decimal import Decimal
 from itertools import permutations
 from typing import NamedTuple
 
 import pytest
 
+from tests.bench import readme
 from tests.bench.support import markdown
-from tests.support.pages import names, prose
+from tests.support.pages import names, prose, read
 
 NUMBER = r"\d[\d,]*(?:\.\d+)?"
 FIGURE = re.compile(rf"({NUMBER})(?: \(({NUMBER}) to ({NUMBER})\))?")
@@ -28,13 +28,6 @@ class Interval(NamedTuple):
         value = Decimal(printed.replace(",", ""))
         half_unit = Decimal(5).scaleb(value.as_tuple().exponent - 1)
         return cls(value - half_unit, value + half_unit)
-
-
-def tables(text: str) -> Iterator[tuple[Row, list[Row]]]:
-    """The header and the rows of each table."""
-    for table in re.findall(r"(?m)(?:^\|.*\n?)+", text):
-        header, _rule, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines())
-        yield header, rows
 
 
 def is_quotient(ratio: str, numerator: str, denominator: str) -> bool:
@@ -59,7 +52,7 @@ def is_within_its_range(ratio: str) -> bool:
 def wrong_ratio_columns(text: str) -> list[str]:
     """The titles of the columns of ratios that no two other columns explain in every row."""
     wrong = []
-    for header, all_rows in tables(text):
+    for header, all_rows in markdown.tables(text):
         ratio_columns = [column for column, title in enumerate(header) if re.search(r"\bratio\b", title)]
         other_columns = set(range(len(header))) - set(ratio_columns)
         for column in ratio_columns:
@@ -75,6 +68,11 @@ def wrong_ratio_columns(text: str) -> list[str]:
 
 def test_every_ratio_is_the_quotient_of_its_figures() -> None:
     assert [(page, title) for page in names() for title in wrong_ratio_columns(prose(page))] == []
+
+
+@pytest.mark.parametrize("excerpt", readme.EXCERPTS, ids=lambda excerpt: excerpt.section)
+def test_readme_has_the_figures_of_the_benchmarks(excerpt: readme.Excerpt) -> None:
+    assert markdown.section(read("README.md"), excerpt.section) == excerpt.table(), "run python -m tests.bench.readme"
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,9 @@
 """Markdown output of benchmarks: tables, and the section of a page that a benchmark writes."""
 
 import argparse
+import re
 import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from decimal import Decimal
 from pathlib import Path
 
@@ -14,6 +15,13 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]], text_columns: in
     """A table in which all columns after the first `text_columns` are right-aligned."""
     rule = ["---"] * text_columns + ["---:"] * (len(header) - text_columns)
     return "\n".join("| " + " | ".join(cells) + " |" for cells in [header, rule, *rows])
+
+
+def tables(text: str) -> Iterator[tuple[list[str], list[list[str]]]]:
+    """The header and the rows of each table in `text`."""
+    for lines in re.findall(r"(?m)(?:^\|.*\n?)+", text):
+        header, _rule, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in lines.splitlines())
+        yield header, rows
 
 
 def median(values: Iterable[float], digits: int = 0) -> str:
@@ -63,6 +71,16 @@ def add_page_option(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--page", type=Path, help="also write the result into this Markdown file")
 
 
+def _markers(section: str) -> tuple[str, str]:
+    return f"<!-- {section}: begin -->", f"<!-- {section}: end -->"
+
+
+def section(page_text: str, name: str) -> str:
+    """What `publish` has written into the section `name` of a page."""
+    begin, end = _markers(name)
+    return page_text.partition(begin)[2].partition(end)[0].strip()
+
+
 def publish(text: str, page: Path | None, section: str) -> None:
     """Prints `text`, and writes it into `page` between `<!-- SECTION: begin -->` and `<!-- SECTION: end -->`.
 
@@ -72,8 +90,7 @@ def publish(text: str, page: Path | None, section: str) -> None:
     if page is None:
         return
 
-    begin = f"<!-- {section}: begin -->"
-    end = f"<!-- {section}: end -->"
+    begin, end = _markers(section)
     old = page.read_text(encoding="utf-8") if page.exists() else ""
     if begin not in old or end not in old:
         old = f"{old.rstrip()}\n\n{begin}\n{end}\n".lstrip()
