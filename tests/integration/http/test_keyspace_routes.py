@@ -342,6 +342,16 @@ async def test_a_string_keeps_its_time_to_live_if_it_has_outlived_a_granted_leas
     assert [(item.key, round(item.ttl_ms / 60_000)) for item in rest] == [(b"taken over", 10)]
 
 
+async def test_a_lease_that_lasts_and_the_deadline_of_a_stream_are_shown_as_they_are(store, client, read) -> None:
+    lease = await client.grant(600)
+    await client.put("leased", "old", lease=lease)
+    fill(store, KeyPart(b"stream", "stream", [EVENT], 600_000))
+
+    rest = await after_the_first_page(read(), lambda: client.put("leased", "newer"))
+
+    assert [(item.lease, item.ttl_ms) for item in rest] == [(lease, 600_000), (0, 600_000)]
+
+
 async def test_a_string_that_has_ended_with_its_own_lease_is_left_out(store, client: AsyncClient, read) -> None:
     for key, ttl in (("expired", 10), ("revoked", 600)):
         await client.put(key, "old", ttl=ttl)

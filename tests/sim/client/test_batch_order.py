@@ -113,6 +113,16 @@ def test_order_holds_if_the_response_to_a_refused_write_is_lost(monkeypatch, ref
         assert store.values().get("k") == last_value
 
 
+def test_puts_of_one_key_share_a_log_entry(store):
+    machine = store.cluster.node(store.leader).machine
+    store.run(call.put("shared", "0"))
+    before = machine.applied_index
+
+    batch(store, [Put("shared", "v" * size) for size in range(50, 0, -1)])
+
+    assert machine.applied_index - before < 10  # the session takes entries too
+
+
 def test_refused_write_holds_back_only_the_later_writes_of_its_key():
     ops = [
         {"op": "put", "key": "k", "value": "1"},

@@ -5,7 +5,7 @@ import pytest
 
 from kvstore.errors import Compacted
 from kvstore.model import commands, steps
-from kvstore.model.features import PAST_DEADLINES
+from kvstore.model.features import PAST_DEADLINES, PINNED_KEY_PAGES
 from kvstore.node.datatypes.keys import past_listing
 from kvstore.node.queries import State
 from kvstore.state.snapshots.snapshot import CorruptSnapshot
@@ -108,6 +108,16 @@ def test_snapshot_below_the_level_has_no_deadlines_in_its_history():
     apply_at(machine, 1_000, expiring(b"k"), commands.delete(b"k"))
 
     assert [len(row) for row in contents_of(machine.snapshot())["history"]] == [4, 4]
+
+
+@pytest.mark.parametrize(("level", "fields"), [(PINNED_KEY_PAGES - 1, 4), (PINNED_KEY_PAGES, 6)])
+def test_history_has_the_time_of_a_lost_lease_only_from_its_level_on(level, fields):
+    machine = new_machine(level)
+    leased = commands.put(b"k", b"v", ttl_ms=60_000)
+    apply_at(machine, 1_000, leased, leased, commands.delete(b"k"))
+
+    assert [len(row) for row in contents_of(machine.snapshot())["history"]] == [4, fields, fields]
+    assert ttls(machine, 1, 1_000) == {b"k": None}  # a read of a past revision shows only the lease
 
 
 @pytest.mark.parametrize(
