@@ -72,7 +72,7 @@ def test_every_ratio_is_the_quotient_of_its_figures() -> None:
 
 @pytest.mark.parametrize("excerpt", readme.EXCERPTS, ids=lambda excerpt: excerpt.section)
 def test_readme_has_the_figures_of_the_benchmarks(excerpt: readme.Excerpt) -> None:
-    assert markdown.section(read("README.md"), excerpt.section) == excerpt.table(), "run python -m tests.bench.readme"
+    assert markdown.section(read("README.md"), excerpt.section) == excerpt.text(), "run python -m tests.bench.readme"
 
 
 @pytest.mark.parametrize(
