@@ -24,7 +24,7 @@ class Excerpt(NamedTuple):
         """These rows, with the first figure of each system and the ratio of the two. The table's caption follows."""
         measured = markdown.section(read(BENCHMARKS), self.section)
         caption = measured.partition("\n")[0]
-        [(header, rows)] = markdown.tables(measured)
+        header, rows = next(markdown.tables(measured))  # a second table would compare with another release
         columns = [
             next(column for column, title in enumerate(header) if title.startswith(start))
             for start in ("kvstore", "etcd", "ratio")
