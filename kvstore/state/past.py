@@ -18,7 +18,7 @@ from sortedcontainers import SortedList
 from kvstore.limits import PAST_KEYS_MAX
 from kvstore.model.results import Record
 from kvstore.state.base.keyspace import Keyspace, count_between
-from kvstore.state.base.records import PackedRecord, record_of
+from kvstore.state.base.records import PackedRecord, metadata, record_of
 from kvstore.state.contents import Contents
 
 _CACHED_OVERLAYS_MAX: Final = 8
@@ -61,8 +61,8 @@ class PastOverrides(dict[bytes, Record | None]):
             self[key] = None if before is None else record_of(before)
             if expires_ms:
                 self.expiries[key] = expires_ms
-        elif expires_ms and key not in self.expiries and (then := self[key]) is not None and then.lease:
-            self.expiries[key] = expires_ms  # the earlier changes have kept its lease
+        elif expires_ms and key not in self.expiries and _has_kept_lease(self[key], before):
+            self.expiries[key] = expires_ms
 
         exists_now = after is not None
         if exists_now == (before is not None):
@@ -89,6 +89,14 @@ class PastOverrides(dict[bytes, Record | None]):
         )
         removed = self.removed.irange(start, end, inclusive=(True, False), reverse=reverse)
         return merge(still_present, removed, reverse=reverse)
+
+
+def _has_kept_lease(then: Record | None, later: PackedRecord | None) -> bool:
+    """Whether a key had a lease, and has been neither deleted nor removed from that lease up to its `later` record."""
+    if then is None or later is None or not then.lease:
+        return False
+    create_revision, _, _, lease, _ = metadata(later)
+    return (create_revision, lease) == (then.create_revision, then.lease)
 
 
 NO_OVERRIDES: Final[Overrides] = PastOverrides()

@@ -4,8 +4,8 @@
 - Collections and streams have no history, and are seen as they are now. A collection is left out if its name held a
   string at that revision, since a name cannot hold both.
 - Leases have no history either. A string has its lease as that is now, and is left out if it has ended with the lease.
-- If a string has lost its lease earlier, and that has ended, it has the key's present lease. Without one, it has the
-  time that its lease had left (H7 of `history`).
+- If a string has lost its lease earlier, and that has ended, it has the key's present lease. Without one, or if the
+  key was deleted meanwhile, it has the time that its lease had left (H7 of `history`).
 - A page whose strings have not changed since the revision needs no history.
 """
 
@@ -81,7 +81,9 @@ class _MachineWithPastStrings:
             return record
         if key not in self._past.expiries:
             return record  # it has ended with its lease, and is left out
-        return record._replace(lease=NO_LEASE if present is None else present.lease)
+        if present is None or present.create_revision != record.create_revision:
+            return record._replace(lease=NO_LEASE)
+        return record._replace(lease=present.lease)
 
     def remaining_ms(self, name: bytes, now_ms: int, *, stream: bool) -> int | None:
         if stream or self._past.get(name) is None:

@@ -89,7 +89,7 @@ def key_info_at(machine: Machine, position: Position, now_ms: int | None) -> Key
         size += machine.leases.memory_bytes_of(lease) // max(machine.leases.count(lease), 1)
     elif ttl_ms is not None:
         size += DEADLINE_BYTES
-    own_lease = bool(lease) and _is_only_a_ttl(machine, lease)
+    own_lease = bool(lease) and is_only_a_ttl(machine, lease)
     return KeyInfo(name, kind, length, size, ttl_ms, lease, own_lease)
 
 
@@ -106,7 +106,7 @@ def ttl_ms_at(machine: Machine, position: Position, lease: int, now_ms: int | No
     return None if ttl_ms is None else max(ttl_ms, 1)
 
 
-def _is_only_a_ttl(machine: Machine, lease: int) -> bool:
+def is_only_a_ttl(machine: Machine, lease: int) -> bool:
     """Whether nobody is known to use `lease`: it came from a put with a time to live, and is not shared or renewed."""
     is_unrenewed = machine.deadlines.lease_remaining_ms_max(lease) != NEVER
     return is_unrenewed and machine.leases.ends_with_next_detach(lease)

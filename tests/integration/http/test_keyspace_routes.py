@@ -364,6 +364,31 @@ async def test_a_string_that_has_ended_with_its_own_lease_is_left_out(store, cli
     assert await after_the_first_page(read(), change) == []
 
 
+@pytest.mark.parametrize("successor", [{"ttl": 3_600}, {}])
+async def test_a_string_that_has_expired_stays_out_if_its_key_is_used_again(store, client, read, successor) -> None:
+    await client.put("k", "old", ttl=10)
+
+    async def change() -> None:
+        store.now_ms += 11_000
+        store.apply(commands.expire_keys(10))
+        await client.put("k", "newer", ttl=3_600)
+        await client.put("k", "newest", **successor)
+
+    assert await after_the_first_page(read(), change) == []
+
+
+async def test_a_deleted_string_does_not_get_the_lease_of_a_later_one(client: AsyncClient, read) -> None:
+    await client.put("k", "old", ttl=10)
+
+    async def change() -> None:
+        await client.delete("k")
+        await client.put("k", "newer", ttl=3_600)
+
+    (item,) = await after_the_first_page(read(), change)
+
+    assert (item.key, round(item.ttl_ms / 1000), item.lease) == (b"k", 10, 0)
+
+
 async def test_a_string_keeps_its_time_to_live_if_it_is_deleted_while_its_page_is_read(
     store: MemoryStore, client: AsyncClient, read, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -377,6 +402,22 @@ async def test_a_string_keeps_its_time_to_live_if_it_is_deleted_while_its_page_i
     monkeypatch.setattr(store, "remaining_ms", delete_first)
 
     assert [item.ttl_ms async for item in read("k")] == [600_000]
+
+
+async def test_a_string_has_no_time_left_if_its_granted_lease_ends_while_its_page_is_read(
+    store: MemoryStore, client: AsyncClient, read, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await client.put("k", "old", lease=await client.grant(60))
+    lease = (await client.get("k")).lease
+    ask_leader = store.remaining_ms
+
+    async def end_first(*arguments, **options):
+        await client.revoke(lease)
+        return await ask_leader(*arguments, **options)
+
+    monkeypatch.setattr(store, "remaining_ms", end_first)
+
+    assert [item.ttl_ms async for item in read("k")] == [1]
 
 
 async def test_a_loop_that_changes_the_keys_which_it_has_read_needs_no_history(store, client, read) -> None:
