@@ -71,22 +71,22 @@ async def execute_batch(store: Store, items: Sequence[BatchItem], *, timeout_s: 
 class _WriteKinds:
     """Keeps a write out of the part of the previous one on its key, if that might be refused while this one is not.
 
-    The limits differ by the type of a write: a full store takes deletes, for example. At level ONE, size counts too.
+    The limits differ by the type of a write: a full store takes deletes, for example. At level ONE, a part keeps that
+    order itself (`LocalWrites.write_all`).
     """
 
     def __init__(self) -> None:
-        self._previous: dict[bytes, tuple[Kind, type, int]] = {}  # by key: the kind, type and size of its last write
+        self._previous: dict[bytes, tuple[Kind, type]] = {}  # by key: the kind and the type of its last write
 
     def planned(self, key: bytes, level: Level, op: AnyPut | Delete) -> tuple[bytes, Kind, int]:
         """The next write, as `Plan.extend` takes it."""
-        size = op_bytes(op)
         kind = _WRITES[level]
         if key in self._previous:
-            previous_kind, previous_type, previous_size = self._previous[key]
-            may_pass_alone = type(op) is not previous_type or (level is Level.ONE and size < previous_size)
+            previous_kind, previous_type = self._previous[key]
+            may_pass_alone = level is not Level.ONE and type(op) is not previous_type
             kind = kind._replace(round=previous_kind.round + may_pass_alone)
-        self._previous[key] = kind, type(op), size
-        return key, kind, size
+        self._previous[key] = kind, type(op)
+        return key, kind, op_bytes(op)
 
 
 def _part_limits(kind: Kind) -> tuple[int, int]:

@@ -123,6 +123,16 @@ def test_puts_of_one_key_share_a_log_entry(store):
     assert machine.applied_index - before < 10  # the session takes entries too
 
 
+def test_writes_of_one_key_at_level_one_share_a_sync(store):
+    ops = [op for size in range(250) for op in (Put("hot", "v" * (size % 7), "one"), Delete("hot", "one"))]
+
+    results = store.run_with_client(lambda kv: kv.batch([*ops, Put("hot", "last", "one")], timeout_s=0.5))
+    store.cluster.run_for(1)
+
+    assert {type(result) for result in results} == {WriteResult}
+    assert store.values()["hot"] == b"last"
+
+
 def test_refused_write_holds_back_only_the_later_writes_of_its_key():
     ops = [
         {"op": "put", "key": "k", "value": "1"},
