@@ -22,10 +22,15 @@ def write(client: HttpClient, port: int) -> None:
         "keys": {"keys": ["app/a.yaml", "app/absent"]},
         "prefix": {"prefix": "app/"},
         "patterns": {"prefix": "app/", "patterns": ["*.yaml"]},
+        "exceptions": {"prefix": "app/", "except_keys": ["app/b.txt"]},
     }
     for name, keys in comparisons.items():
         branches = {"then": [_put(f"held/{name}")], "else": [_put(f"failed/{name}")]}
         _transact(client, unchanged={"since": since, **keys}, **branches)
+
+    # The history keeps the time that the lease of this key had left.
+    client("PUT", f"/v1/kv/lost-lease?ttl_seconds={LONG_S}", b"v")
+    client("DELETE", "/v1/kv/lost-lease")
 
     redis(port, ["SET refused/string v", "HSET refused/hash f v", "SET left/string v", "HSET left/hash f v"])
     client("DELETE", "/v1/kv?prefix=left/&strings_only=true")
