@@ -39,6 +39,7 @@ ABSENT: Final = "key_not_found"
 GONE: Final = "lease_gone"
 
 PENDING: Final = "pending"  # the error of the `info` with which a write at ONE is acknowledged
+SUPERSEDED: Final = "superseded"  # the error of the `fail` with which such a write ends if a newer one has won
 
 
 class Line(msgspec.Struct, forbid_unknown_fields=True):

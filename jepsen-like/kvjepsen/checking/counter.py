@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from itertools import accumulate
 
 from kvjepsen.checking.models import APPEND, ILLEGAL, READ, Call, State
-from kvjepsen.checking.search import SearchSpace
+from kvjepsen.checking.search import CallSpace
 from kvjepsen.checking.subset_sums import subset_sums
 from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import ABSENT, FINAL, History, Operation
@@ -78,7 +78,7 @@ def is_counter(operations: Sequence[Operation]) -> bool:
     )
 
 
-def search_space(operations: Sequence[Operation]) -> SearchSpace[Call]:
+def search_space(operations: Sequence[Operation]) -> CallSpace:
     """The calls on one counter, whose first state is 0. A call's `value` is what it adds, and `old` what it found."""
     calls = []
     for op in operations:
@@ -94,7 +94,7 @@ def search_space(operations: Sequence[Operation]) -> SearchSpace[Call]:
         return count + call.value if call.old in (None, count) else ILLEGAL
 
     required = sorted((call for call in calls if call.required), key=lambda call: call.invoked)
-    return SearchSpace(required, [call for call in calls if not call.required], step, before=None)
+    return CallSpace(required, [call for call in calls if not call.required], step)
 
 
 def _check_bounds(

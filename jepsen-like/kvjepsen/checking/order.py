@@ -11,7 +11,7 @@ from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.verdict import Findings, Result, first_findings
-from kvjepsen.records import ABSENT, ANY_NODE, NEVER, UNMET, FaultEvent, History, Operation
+from kvjepsen.records import ABSENT, ANY_NODE, NEVER, SUPERSEDED, UNMET, FaultEvent, History, Operation
 
 GIVES_UP_S_MIN: Final = 0.1
 """With the workloads' timeouts, a request that gives up waiting for another node's write takes at least this long."""
@@ -75,7 +75,7 @@ def check(history: History) -> Order:
 
 def _promised(operations: list[Operation], history: History) -> list[Operation]:
     """The operations on a key up to the first one that failed, or that an exception to the promise covers."""
-    answered = list(takewhile(lambda op: op.outcome == "ok" or op.error in (ABSENT, UNMET, "superseded"), operations))
+    answered = list(takewhile(lambda op: op.outcome == "ok" or op.error in (ABSENT, UNMET, SUPERSEDED), operations))
     for position, op in enumerate(answered):
         if excuse := _excuse_for(op, answered[:position], history):
             # Count the excuse only if it hides a mismatch.
@@ -88,7 +88,7 @@ def _promised(operations: list[Operation], history: History) -> list[Operation]:
 
 def _excuse_for(op: Operation, earlier: list[Operation], history: History) -> Excuse | None:
     clock_faults = (fault for fault in history.faults if fault.f.startswith(("clock", "reboot")))
-    if op.error == "superseded" and any(fault.i < op.answered for fault in clock_faults):
+    if op.error == SUPERSEDED and any(fault.i < op.answered for fault in clock_faults):
         return Excuse.WRONG_CLOCKS
 
     # The nodes that may still hold writes at ONE. The last request at another level has waited for all earlier ones.

@@ -8,7 +8,8 @@ if some path reaches a configuration that contains all required calls. These red
    calls and state, and a subset of its optional calls (those with unknown outcome).
 2. An enabled read-only call is linearized at once, since it does not affect other calls.
 
-`linearize` does this for any model. `search` is for the calls on one register, which allow more reductions:
+`linearize` does this for any model. The calls on one key allow more reductions: `CallSpace` has the first, which also
+holds for counters, and `search` has all of them, for registers.
 
 3. Identical optional calls are linearized in invocation order. Values that no call observes count as identical.
 4. An optional call is linearized only if the next call needs its result, since a write that is overwritten unobserved
@@ -234,7 +235,19 @@ class SearchSpace[C: Interval]:
             backwards.append(self._required[taken] if taken >= 0 else self._optional[~taken])
 
 
-class _RegisterSpace(SearchSpace[Call]):
+class CallSpace(SearchSpace[Call]):
+    """The calls on one key, of which identical optional ones are linearized in invocation order: reduction 3."""
+
+    def __init__(self, required: Sequence[Call], optional: Sequence[Call], step: Step) -> None:
+        super().__init__(required, optional, step, _order_by_revision(required))
+        self._previous_identical = _previous_identical_calls(optional)
+
+    def may_take(self, k: int, done: int, used: int) -> bool:
+        previous = self._previous_identical[k]
+        return previous == _NO_CALL or bool(used & (1 << previous))
+
+
+class _RegisterSpace(CallSpace):
     """The calls on one register, with the reductions 3 to 5."""
 
     def __init__(self, calls: Sequence[Call], step: Step) -> None:
@@ -244,14 +257,7 @@ class _RegisterSpace(SearchSpace[Call]):
         if self._prune_unobserved:
             optional = _useful_calls(optional, required)
         optional = sorted(_merge_unobserved_values(optional, calls), key=lambda call: call.invoked)
-        super().__init__(required, optional, step, _order_by_revision(required))
-        self._previous_identical = _previous_identical_calls(optional)
-
-    def may_take(self, k: int, done: int, used: int) -> bool:
-        previous = self._previous_identical[k]
-        if previous == _NO_CALL:
-            return True
-        return bool(used & (1 << previous))  # the identical call must come first: reduction 3
+        super().__init__(required, optional, step)
 
     def is_result_needed(self, state: State, used: int, frontier: list[int], moment: int) -> bool:
         """Whether a call that may come next depends on the key's value and is legal in `state`.

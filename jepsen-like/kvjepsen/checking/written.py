@@ -1,7 +1,8 @@
 """Checks that reads at ONE return only written values.
 
 Each value must come from a write that was invoked before the read completed and was not rejected. This holds at every
-level, even where neither order nor freshness is guaranteed.
+level, even where neither order nor freshness is guaranteed. A superseded write was not rejected: its node showed it
+while it was pending.
 """
 
 from collections import defaultdict
@@ -9,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from kvjepsen.checking.verdict import Findings, Result, first_findings
-from kvjepsen.records import History, Operation, comparable
+from kvjepsen.records import SUPERSEDED, History, Operation, comparable
 
 GUARANTEE: Final = "a read at ONE returns only values that a client wrote, and no refused write"
 
@@ -43,7 +44,7 @@ def check(history: History) -> Written:
         candidates = [op for op in writes[read.key, comparable(read.shown)] if op.i < read.ended]
         if not candidates:
             findings.add("never asked for", f"a read at ONE shows {read.shown!r}, which no client had sent", read)
-        elif all(op.outcome == "fail" for op in candidates):
+        elif all(op.outcome == "fail" and op.error != SUPERSEDED for op in candidates):
             problem = f"a read at ONE shows {read.shown!r}, a write that was refused ({candidates[0].error})"
             findings.add("refused", problem, candidates[0], read)
 

@@ -22,7 +22,7 @@ from kvjepsen import checker
 from kvjepsen.checking.models import MODELS, to_calls
 from kvjepsen.checking.verdict import Finding, Result, Verdict
 from kvjepsen.programs.receiver import Receiver
-from kvjepsen.records import ABSENT, ANY_NODE, FINAL, GONE, PENDING, UNMET, History, Line, Recorder
+from kvjepsen.records import ABSENT, ANY_NODE, FINAL, GONE, PENDING, SUPERSEDED, UNMET, History, Line, Recorder
 from kvjepsen.run.access import NO_CREDENTIALS, Access
 from kvstore.client import AsyncClient, LevelName, WriteResult
 from kvstore.client.txn import TxnResult
@@ -366,7 +366,7 @@ class Workload(ABC):
                     self.context.recorder.ok(invocation, revision=outcome.revision, node=holder)
                     self.context.counts["receipts committed"] += 1
                 elif outcome.state == "superseded":
-                    self.context.recorder.fail(invocation, "superseded", node=holder)
+                    self.context.recorder.fail(invocation, SUPERSEDED, node=holder)
                     self.context.counts["receipts superseded"] += 1
                 else:
                     self.context.counts[f"receipts {outcome.state} {outcome.reason or ''}".strip()] += 1

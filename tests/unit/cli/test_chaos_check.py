@@ -249,6 +249,8 @@ def increment(returned, during, **fields):
         ([op("write", 1, (0, 1)), op("write", 2, (2, 3)), op("read", 1, (4, 5), level="one")], "valid", None),
         ([op("write", 1, (0, 1)), op("read", 99, (2, 3), level="one")], "invalid", (2,)),
         ([op("append", "a", (0, 1)), op("read", "a", (2, 3), level="one")], "unknown", None),
+        ([op("write", 1, (0, 3), level="one", fail="superseded"), op("read", 1, (1, 2), level="one")], "valid", None),
+        ([op("write", 1, (0, 3), level="one", fail="no_room"), op("read", 1, (1, 2), level="one")], "invalid", (0, 1)),
     ],
 )
 def test_counters_and_reads_at_one_are_judged_or_leave_the_verdict_unknown(operations, verdict, witness):
@@ -256,6 +258,17 @@ def test_counters_and_reads_at_one_are_judged_or_leave_the_verdict_unknown(opera
 
     assert (result.verdict, result.witness and result.witness.ops) == (verdict, witness)
     assert bool(result.undecided) == (verdict == "unknown")
+
+
+def test_counter_with_many_unknown_increments_is_decided_in_few_steps():
+    unknown = [op("increment", 1, (began, None)) for began in range(30)]
+    # The search first tries the slow increment early, and must then rule out every choice of the unknown ones.
+    slow = op("increment", 100, (30, 40))
+    reads = [op("read", 15, (31, 32)), op("read", 115, (41, 42))]
+
+    result = check_everything(history(*unknown, slow, *reads), "kv", Bounds(states_max=1_000), each=lambda: None)
+
+    assert (result.verdict, result.undecided) == ("valid", ())
 
 
 def history_with_a_second_key(path, function):
