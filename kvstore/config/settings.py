@@ -423,7 +423,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         0,
         whole("levels", 0, limits.FEATURE_LEVEL_MAX),
         "Holds the cluster's feature level at or below N, so that an upgrade can be undone "
-        "(docs/operations/upgrades.md). At least 14, or 0 for no hold.",
+        "(docs/operations/upgrades.md). At least 15, or 0 for no hold.",
     ),
     _bytes(
         "snapshot_log_bytes",

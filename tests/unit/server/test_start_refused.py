@@ -5,7 +5,9 @@ import os
 
 import pytest
 
+from kvstore.config.settings import SETTINGS
 from kvstore.errors import StorageFull
+from kvstore.model.features import FLOOR
 from kvstore.server import _explained
 
 
@@ -30,3 +32,8 @@ def test_other_errors_are_reported_unchanged() -> None:
     elsewhere = PermissionError(errno.EACCES, "Permission denied", "/etc/kv/key.pem")
     for error in (address_in_use, elsewhere):
         assert _explained(error, "/var/lib/kv") == str(error)
+
+
+def test_help_of_the_hold_names_the_lowest_level_at_which_a_node_starts():
+    (hold,) = (setting for setting in SETTINGS if setting.name == "feature_level_max")
+    assert f"At least {FLOOR}," in hold.help

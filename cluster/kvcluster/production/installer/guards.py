@@ -97,7 +97,7 @@ def old_installer_error(name: str) -> InstallError:
     """The refusal of a node whose host has no history of the plan, and may have another layout of the software."""
     return InstallError(
         f"{name} was installed by a release before 0.13, whose hosts this version does not take over. Nothing was "
-        "changed. First upgrade to 0.21.0 with a full stop: see docs/operations/upgrades.md"
+        "changed. First upgrade to 0.21.0 with a full stop: see docs/operations/full-stop.md"
     )
 
 
