@@ -135,8 +135,12 @@ async def test_results():
         (call.remove_member("n"), b'{"lost_writes": "unknown"}', None),
         (call.remove_member("n"), b"{}", 0),
         (call.delete_group("s", "g"), b'{"events": 0}', False),
-        (call.events("s"), b'{"events": [{"id": "1-0", "revision": 2, "fields": {}}]}', [("1-0", 2, {}, 1)]),
-        (call.events("s", before="1"), b'{"events": [{"id": "1-0", "revision": 2, "fields": {}}]}', []),
+        (
+            call.events("s"),
+            b'{"events": [{"id": "1-0", "revision": 2, "fields": {}}], "offset": 0}',
+            [("1-0", 2, {}, 1)],
+        ),
+        (call.events("s", before="1"), b'{"events": [{"id": "1-0", "revision": 2, "fields": {}}], "offset": 0}', []),
     ]:
         result, _ = await run(row, Reply(200, {}, body))
         assert result == expected, row
