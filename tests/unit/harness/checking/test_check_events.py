@@ -77,6 +77,11 @@ def test_redelivery_before_acknowledgement_is_valid() -> None:
         ),
         pytest.param("lost", (UNANSWERED_PUBLISH, republish(2, "5-1"), read()), id="confirmed by its repetition"),
         pytest.param("lost", (PUBLISH_BELOW_ITS_LEVEL, read()), id="committed without an id"),
+        pytest.param(
+            "another id",
+            (PUBLISH_BELOW_ITS_LEVEL, take_op(10, ("5-0", 1, 1)), read(("5-1", 1))),
+            id="committed without an id, and then shown with two",
+        ),
         pytest.param("another id", (FIRST_PUBLISH, republish(1, "5-1")), id="repetition gets a new id"),
         pytest.param(
             "given twice",
@@ -191,6 +196,9 @@ def test_event_that_is_stored_twice_is_reported() -> None:
             id="publish arrives late",
         ),
         pytest.param((op("publish", 1, (0, 9), shown="5-0"), early_read(4)), id="read during a publish"),
+        pytest.param(
+            (replace(PUBLISH_BELOW_ITS_LEVEL, ended=9), early_read(4)), id="read before a commit without an id"
+        ),
         pytest.param((PUBLISH_BELOW_ITS_LEVEL, read(("5-0", 1))), id="committed without an id"),
         pytest.param(
             (op("publish", 1, (0, 1), fail="overloaded"), republish(1, "5-0"), read(("5-0", 1))),
