@@ -17,7 +17,6 @@ from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode, printable
 from kvcli.parsing.prefixes import ALL_KEYS, PrefixOption, key_and_prefix, range_arguments
 from kvstore.errors import Forbidden, KvError, LocalError, NotFound, PreconditionFailed, TooLarge, WrongType
-from kvstore.model.features import WHOLE_DELETES
 from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
@@ -200,6 +199,8 @@ async def _count(client: AsyncClient, selection: _Selection, level: LevelName) -
 
 async def _delete_range(client: AsyncClient, selection: _Selection, **options: Any) -> RangeDeleted:
     """Like `client.delete_range`, but a range with other types is a usage error that names them."""
+    from kvstore.model.features import WHOLE_DELETES  # a slow import, which a delete of one key does not need
+
     # Below this level the cluster would leave them without an error.
     if not selection.strings_only and (await client.settings())["feature_level"] < WHOLE_DELETES:
         await _refuse_other_types(client, selection)
