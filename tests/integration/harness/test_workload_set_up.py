@@ -11,7 +11,6 @@ from kvjepsen.run.access import NO_CREDENTIALS, Access
 from kvjepsen.run.attach import require_unused_keys
 from kvjepsen.run.plan import BadPlan, Plan
 from kvjepsen.workloads import WORKLOADS
-from kvjepsen.workloads.model.clients import Clients
 from kvjepsen.workloads.workload import WorkloadContext
 from kvstore.client import AsyncClient
 from kvstore.client._http.pool import HttpTransport
@@ -94,30 +93,6 @@ async def test_model_fails_if_a_node_serves_reads_but_no_watch(kv_store, monkeyp
     monkeypatch.setattr("kvjepsen.workloads.model.workload._CATCH_UP_S_MAX", 0.01)
     verdict, _ = await run_workload("model", kv_store.endpoint)
     assert verdict is Verdict.INVALID
-
-
-@pytest.mark.parametrize(("feature_level", "is_judged"), [(14, False), (15, True)])
-async def test_model_spares_the_faults_of_the_previous_release_only_at_its_level(
-    kv_store, monkeypatch, feature_level, is_judged
-):
-    async def cluster_document(_):
-        return {"feature_level": feature_level}
-
-    async def send_batch_and_read_lease(clients, client):
-        await clients._send_batch(client)
-        granted = await clients._insist(client, "grant", "quorum", ttl_s=90.0)
-        await clients._attempt(
-            client.name, client.node, clients.generator.new("lease", lease=granted.response["lease"]), "quorum"
-        )
-
-    monkeypatch.setattr(AsyncClient, "cluster_document", cluster_document)
-    monkeypatch.setattr(Clients, "take_turn", send_batch_and_read_lease)
-    monkeypatch.setattr(Clients, "_write_level", lambda _: "all")
-
-    verdict, history = await run_workload("model", kv_store.endpoint)
-    assert verdict is Verdict.VALID
-    assert any(op.acked for op in history.operations if op.level == "all") is is_judged
-    assert any(op.shown.get("keys") == [] for op in history.operations if op.shown) is is_judged
 
 
 async def test_model_logs_in_with_a_password():

@@ -54,7 +54,7 @@ class Node:
         if b"/keepalive" in head:
             return begins + work_s, response(b'{"leases": [], "gone": []}', *headers)
         if b"/v1/streams/" in head:
-            return begins + work_s, response(b'{"events": []}', *headers)
+            return begins + work_s, response(b'{"events": [], "offset": "0"}', *headers)
         return begins + work_s, response((WRITTEN if head.startswith(b"PUT") else RECORD).body, *headers)
 
 
