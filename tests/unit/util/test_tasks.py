@@ -110,8 +110,10 @@ async def test_exception_of_an_abandoned_shielded_future_counts_as_retrieved():
     reported = []
     loop.set_exception_handler(lambda _, context: reported.append(context))
     future = loop.create_future()
-    with pytest.raises(TimeoutError):
-        await asyncio.wait_for(asyncio.create_task(shielded(future)), 0.001)
+    caller = asyncio.create_task(shielded(future))
+    await asyncio.sleep(0)
+    caller.cancel()
+    await asyncio.wait([caller])
 
     future.set_exception(KeyError("expected"))
     await asyncio.sleep(0)
