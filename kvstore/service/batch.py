@@ -18,7 +18,7 @@ from kvstore import limits
 from kvstore.errors import KvError, NotFound, TooLarge
 from kvstore.model import permissions
 from kvstore.model.auth import READ
-from kvstore.model.commands import AnyPut, Delete
+from kvstore.model.commands import AnyPut, Delete, PutTtl
 from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import Level
 from kvstore.model.results import Record, WriteAnswer
@@ -57,7 +57,7 @@ async def execute_batch(store: Store, items: Sequence[BatchItem], *, timeout_s: 
             await store.check_session(session, timeout_s=batch.left_s)
 
     plan: Plan[BatchResult] = Plan(_part_limits)
-    kinds = _WriteKinds()
+    kinds = _WriteKinds(leases_are_scarce=store.is_near_lease_limit(len(items)))
     async for some_items in slices.split(items):
         plan.extend(
             [(key, _READS[level], 0) if op is None else kinds.planned(key, level, op) for key, level, op in some_items]
@@ -71,22 +71,29 @@ async def execute_batch(store: Store, items: Sequence[BatchItem], *, timeout_s: 
 class _WriteKinds:
     """Keeps a write out of the part of the previous one on its key, if that might be refused while this one is not.
 
-    The limits differ by the type of a write: a full store takes deletes, for example. At level ONE, a part keeps that
-    order itself (`LocalWrites.write_all`).
+    At level ONE, a part keeps that order itself (`LocalWrites.write_all`).
     """
 
-    def __init__(self) -> None:
-        self._previous: dict[bytes, tuple[Kind, type]] = {}  # by key: the kind and the type of its last write
+    def __init__(self, *, leases_are_scarce: bool) -> None:
+        self._leases_are_scarce = leases_are_scarce
+        self._previous: dict[bytes, tuple[Kind, AnyPut | Delete]] = {}  # by key: its last write
 
     def planned(self, key: bytes, level: Level, op: AnyPut | Delete) -> tuple[bytes, Kind, int]:
         """The next write, as `Plan.extend` takes it."""
         kind = _WRITES[level]
         if key in self._previous:
-            previous_kind, previous_type = self._previous[key]
-            may_pass_alone = level is not Level.ONE and type(op) is not previous_type
+            previous_kind, previous_op = self._previous[key]
+            may_pass_alone = level is not Level.ONE and self._may_pass_alone(previous_op, op)
             kind = kind._replace(round=previous_kind.round + may_pass_alone)
-        self._previous[key] = kind, type(op)
+        self._previous[key] = kind, op
         return key, kind, op_bytes(op)
+
+    def _may_pass_alone(self, earlier: AnyPut | Delete, later: AnyPut | Delete) -> bool:
+        # Each has limits of its own: a full store takes deletes, and a session needs no room for an idempotency key.
+        if type(earlier) is not type(later) or type(earlier.token) is not type(later.token):
+            return True
+        # Each needs a lease, and a write of another key may end one between them.
+        return type(later) is PutTtl and self._leases_are_scarce
 
 
 def _part_limits(kind: Kind) -> tuple[int, int]:

@@ -184,7 +184,7 @@ def _compared(ours: list[float], theirs: list[float]) -> list[str]:
 
 
 def _table(results: Results, side: int, version: str) -> str:
-    """Compares this release with the system `version`, whose samples are at `side`."""
+    """A table of this release beside one other system. `version` names it, and `side` is the index of its samples."""
     header = ["keys x value", "client", "operation", "kvstore, ms", version, "ratio"]
     header += ["kvstore, CPU ms", version, "ratio"]
 

@@ -193,7 +193,7 @@ def encode_line(key: bytes, value: bytes, expires_at_ms: int | None = None) -> b
 
 
 def _json_line(item: dict[str, Any]) -> bytes:
-    """The text of `json.dumps` without `ensure_ascii`, in a third of its time."""
+    """One line of JSON, spaced as `json.dumps` spaces it. msgspec takes a third of the time."""
     import msgspec  # a slow import, which `kv get` of one key does not need
 
     return msgspec.json.format(msgspec.json.encode(item), indent=0) + b"\n"  # it adds the spaces after : and ,

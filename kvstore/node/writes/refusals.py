@@ -114,7 +114,6 @@ def _table_full(result: OpResult) -> Overloaded:
 
 
 def _precondition_failed(result: OpResult) -> PreconditionFailed:
-    # Clients up to 0.14.0 parse these texts.
     detail = f"the key's mod_revision is {result.revision}" if result.revision else "the key is absent"
     error = PreconditionFailed(detail)
     error.revision = result.revision

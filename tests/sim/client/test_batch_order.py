@@ -12,6 +12,7 @@ from kvstore import limits
 from kvstore.client import Delete, Get, Put, WriteResult
 from kvstore.client.transport import Broken, Reply, TimedOut
 from kvstore.errors import BadRequest, ConnectionLost, DeadlineExceeded, NotFound, Overloaded, StorageFull, Unavailable
+from kvstore.model.settings import IDEMPOTENCY_KEYS_MAX
 from tests.support.fakes.scripted_transport import WRITTEN, ScriptedTransport, client
 from tests.support.table_store import TableStore
 
@@ -113,12 +114,42 @@ def test_order_holds_if_the_response_to_a_refused_write_is_lost(monkeypatch, ref
         assert store.values().get("k") == last_value
 
 
-def test_puts_of_one_key_share_a_log_entry(store):
+def test_order_holds_if_a_lease_ends_between_two_puts_at_the_limit_of_leases():
+    first, last = ({"op": "put", "key": "k", "value": v, "ttl_seconds": 600, "idempotency_key": v} for v in "12")
+
+    with TableStore() as store:
+        store.run(call.change_setting("leases_max", 1_000))
+        store.run(call.batch([Put(f"leased/{number}", "", ttl=600) for number in range(1_000)]))
+        body = {"ops": [first, {"op": "delete", "key": "leased/0"}, last]}
+
+        store.http("POST", "/v1/batch", body)
+        store.http("POST", "/v1/batch", body)  # as a client does that has lost the response
+
+        assert store.values()["k"] == b"2"
+
+
+def test_order_holds_if_only_the_first_put_needs_room_for_an_idempotency_key(monkeypatch):
+    with TableStore() as store:
+        _, opened = store.http("POST", "/v1/sessions")
+        put = {"op": "put", "key": "k"}
+        ops = [put | {"value": "1", "idempotency_key": "a"}, put | {"value": "2", "sequence": 1}]
+        body = {"ops": ops, "session": opened["session"], "floor": 1}
+
+        monkeypatch.setitem(store.cluster.node(store.leader).machine.contents.settings, IDEMPOTENCY_KEYS_MAX, 0)
+        store.http("POST", "/v1/batch", body)
+        monkeypatch.undo()
+        store.http("POST", "/v1/batch", body)  # as a client does that has lost the response
+
+        assert store.values()["k"] == b"2"
+
+
+@pytest.mark.parametrize("ttl", [None, 600])
+def test_puts_of_one_key_share_a_log_entry(store, ttl):
     machine = store.cluster.node(store.leader).machine
     store.run(call.put("shared", "0"))
     before = machine.applied_index
 
-    batch(store, [Put("shared", "v" * size) for size in range(50, 0, -1)])
+    batch(store, [Put("shared", "v" * size, ttl=ttl) for size in range(50, 0, -1)])
 
     assert machine.applied_index - before < 10  # the session takes entries too
 
