@@ -18,7 +18,7 @@ from kvstore.node.datatypes.queues import Handouts
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from tests.support.store.sim_deadlines import call, crash_all, is_seen, put_with_own_lease, set_keys
-from tests.support.store.sim_levels import NODES, leader_and_followers, new_lease, others, run_until, running
+from tests.support.store.sim_levels import NODES, isolate, leader_and_followers, new_lease, others, run_until, running
 
 ALONE = ("n1",)
 HOUR_MS = 3_600_000
@@ -179,6 +179,23 @@ def test_one_keepalive_renews_the_living_leases_and_reports_the_overdue_one(new_
         True,
         False,
     )
+
+
+def test_leader_that_was_deposed_while_it_measured_an_outage_ends_leases_in_its_next_term(new_cluster):
+    cluster = new_cluster()
+    set_keys(cluster, 2 * HOUR_MS, b"session")
+    restart_all(cluster, HOUR_MS)
+    deposed = cluster.leader()
+    isolate(cluster, deposed)
+    cluster.run_for(5.0)
+    cluster.network.heal_all()
+    cluster.run_for(15.0)
+
+    call(cluster, lambda node: node.transfer_leader(deposed, timeout_s=2.0))
+    lease = grant(cluster, 1_000)
+    cluster.run_for(2.0)
+
+    assert lease not in running(cluster, deposed).machine.leases
 
 
 # -- when the barrier closes
