@@ -16,10 +16,12 @@ from kvjepsen.simulator.environment.knobs import (
     knobs_set,
     namespaces,
 )
+from kvjepsen.simulator.planning.generator import make_schedule
 from kvstore import limits
 from kvstore.model import settings
 from kvstore.node import node
 from kvstore.node.membership import overview
+from kvstore.raft.context import HELD_MESSAGES_MAX
 from kvstore.state.machine import Machine
 from tests.support.commands import ROOT
 
@@ -133,3 +135,9 @@ def test_batches_of_a_node_never_fill_its_session():
         drawn = draw_knobs(seed, refusals=True)
         window = drawn.get("ATOMIC_BATCH_SESSION_WRITES_MAX", limits.ATOMIC_BATCH_SESSION_WRITES_MAX)
         assert window < drawn.get("session_answers_max", settings._DEFAULTS["session_answers_max"]), seed
+
+
+def test_candidate_can_hold_a_request_for_each_other_voter():
+    for seed in range(300):
+        plan = make_schedule(seed, members=True, operations=1)
+        assert plan.knobs.get("HELD_MESSAGES_MAX", HELD_MESSAGES_MAX) >= len(plan.nodes + plan.spares) - 1, seed
