@@ -18,7 +18,7 @@ from kvstore import limits
 from kvstore.errors import KvError, NotFound, TooLarge
 from kvstore.model import permissions
 from kvstore.model.auth import READ
-from kvstore.model.commands import AnyPut, Delete, PutTtl
+from kvstore.model.commands import AnyPut, Delete, PutLeased, PutTtl
 from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import Level
 from kvstore.model.results import Record, WriteAnswer
@@ -76,24 +76,35 @@ class _WriteKinds:
 
     def __init__(self, *, leases_are_scarce: bool) -> None:
         self._leases_are_scarce = leases_are_scarce
-        self._previous: dict[bytes, tuple[Kind, AnyPut | Delete]] = {}  # by key: its last write
+        self._lease_ends = 0  # how many of the writes so far may end a lease without creating one
+        self._previous: dict[bytes, tuple[Kind, AnyPut | Delete, int]] = {}  # by key: its last write, and that count
 
     def planned(self, key: bytes, level: Level, op: AnyPut | Delete) -> tuple[bytes, Kind, int]:
         """The next write, as `Plan.extend` takes it."""
         kind = _WRITES[level]
+        self._lease_ends += type(op) is not PutTtl
         if key in self._previous:
-            previous_kind, previous_op = self._previous[key]
-            may_pass_alone = level is not Level.ONE and self._may_pass_alone(previous_op, op)
+            previous_kind, previous_op, lease_ends = self._previous[key]
+            may_pass_alone = level is not Level.ONE and self._may_pass_alone(op, previous_op, lease_ends)
             kind = kind._replace(round=previous_kind.round + may_pass_alone)
-        self._previous[key] = kind, op
+        self._previous[key] = kind, op, self._lease_ends
         return key, kind, op_bytes(op)
 
-    def _may_pass_alone(self, earlier: AnyPut | Delete, later: AnyPut | Delete) -> bool:
-        # Each has limits of its own: a full store takes deletes, and a session needs no room for an idempotency key.
-        if type(earlier) is not type(later) or type(earlier.token) is not type(later.token):
+    def _may_pass_alone(self, op: AnyPut | Delete, earlier: AnyPut | Delete, earlier_lease_ends: int) -> bool:
+        if _need_for_room(op) < _need_for_room(earlier):
             return True
-        # Each needs a lease, and a write of another key may end one between them.
-        return type(later) is PutTtl and self._leases_are_scarce
+        if {type(op.token), type(earlier.token)} == {bytes, tuple}:
+            return True  # idempotency keys and sessions have separate limits
+
+        # `op` needs no new lease, or a write of another key may have made room for it.
+        return type(earlier) is PutTtl and self._leases_are_scarce and self._lease_ends > earlier_lease_ends
+
+
+def _need_for_room(op: AnyPut | Delete) -> int:
+    """A full store takes a delete (0), and a lock while its reserve lasts (1), but no other put (2)."""
+    if isinstance(op, Delete):
+        return 0
+    return 1 if isinstance(op, PutLeased) and len(op.value) <= limits.LOCK_VALUE_BYTES_MAX else 2
 
 
 def _part_limits(kind: Kind) -> tuple[int, int]:

@@ -2,7 +2,7 @@
 
 import asyncio
 from datetime import timedelta
-from itertools import product
+from itertools import cycle, islice, product
 from unittest.mock import call
 
 import msgspec
@@ -143,15 +143,41 @@ def test_order_holds_if_only_the_first_put_needs_room_for_an_idempotency_key(mon
         assert store.values()["k"] == b"2"
 
 
-@pytest.mark.parametrize("ttl", [None, 600])
-def test_puts_of_one_key_share_a_log_entry(store, ttl):
-    machine = store.cluster.node(store.leader).machine
-    store.run(call.put("shared", "0"))
-    before = machine.applied_index
+def test_order_holds_if_only_the_last_put_fits_into_the_reserve_for_locks(monkeypatch):
+    with TableStore() as store:
+        put = {"op": "put", "key": "k", "lease": int(store.run(call.grant(600)))}
+        large = "1" * (limits.LOCK_VALUE_BYTES_MAX + 1)
+        body = {"ops": [put | {"value": value, "idempotency_key": value[0]} for value in (large, "2" * len(large[1:]))]}
 
-    batch(store, [Put("shared", "v" * size, ttl=ttl) for size in range(50, 0, -1)])
+        fill_store(store.cluster.node(store.leader), monkeypatch)
+        store.http("POST", "/v1/batch", body)
+        monkeypatch.undo()
+        store.http("POST", "/v1/batch", body)  # as a client does that has lost the response
 
-    assert machine.applied_index - before < 10  # the session takes entries too
+        assert set(store.values()["k"]) == set(b"2")
+
+
+@pytest.mark.parametrize(
+    ("members", "leases_max"),
+    [
+        ([{}], 1_000),
+        ([{"ttl_seconds": 600}], 1_000),
+        ([{}, {"ttl_seconds": 600}], 1_000_000),
+        ([{}, {"idempotency_key": "same"}], 1_000_000),
+    ],
+)
+def test_puts_of_one_key_share_a_log_entry(members, leases_max):
+    ops = [{"op": "put", "key": "k", "value": "v"} | each for each in islice(cycle(members), 600)]
+
+    with TableStore() as store:
+        store.run(call.change_setting("leases_max", leases_max))
+        machine = store.cluster.node(store.leader).machine
+        before = machine.applied_index
+
+        _, reply = store.http("POST", "/v1/batch", {"ops": ops})
+
+        assert not any("code" in result for result in reply["results"])
+        assert machine.applied_index - before < 5
 
 
 def test_writes_of_one_key_at_level_one_share_a_sync(store):
