@@ -157,6 +157,18 @@ def test_order_holds_if_only_the_last_put_fits_into_the_reserve_for_locks(monkey
         assert set(store.values()["k"]) == set(b"2")
 
 
+def test_delete_does_not_pass_a_lock_that_finds_the_reserve_used_up(monkeypatch):
+    monkeypatch.setattr("kvstore.node.admission.quota._ReserveSpace.admits", lambda *_: False)
+
+    with TableStore() as store:
+        lock = {"op": "put", "key": "k", "value": "v", "lease": int(store.run(call.grant(600)))}
+        fill_store(store.cluster.node(store.leader), monkeypatch)
+
+        _, reply = store.http("POST", "/v1/batch", {"ops": [lock, {"op": "delete", "key": "k"}]})
+
+    assert [result["code"] for result in reply["results"]] == ["storage_full"] * 2
+
+
 @pytest.mark.parametrize(
     ("members", "leases_max"),
     [
