@@ -79,7 +79,8 @@ def store_of(service: Service, user: str) -> Store:
 
 def test_call_tables_cover_every_store_method() -> None:
     methods = {name for name, _ in inspect.getmembers(Store, inspect.isfunction) if not name.startswith("_")}
-    assert methods == {*CALLS, *OPEN_TO_ALL_USERS, "submit", "read", "trace_lines"}
+    only_for_planning = "is_near_lease_limit"  # no caller sees its result
+    assert methods == {*CALLS, *OPEN_TO_ALL_USERS, "submit", "read", "trace_lines", only_for_planning}
 
 
 @pytest.mark.parametrize("name", CALLS)
