@@ -192,6 +192,16 @@ def test_puts_of_one_key_share_a_log_entry(members, leases_max):
         assert machine.applied_index - before < 5
 
 
+def test_ever_shorter_values_of_one_key_share_a_log_entry(store):
+    machine = store.cluster.node(store.leader).machine
+    store.run(call.put("shared", "0"))
+    before = machine.applied_index
+
+    batch(store, [Put("shared", "v" * size) for size in range(50, 0, -1)])
+
+    assert machine.applied_index - before < 10  # the session takes entries too
+
+
 def test_writes_of_one_key_at_level_one_share_a_sync(store):
     ops = [op for size in range(250) for op in (Put("hot", "v" * (size % 7), "one"), Delete("hot", "one"))]
 
