@@ -101,7 +101,11 @@ class _WriteKinds:
 
 
 def _need_for_room(op: AnyPut | Delete) -> int:
-    """A full store takes a delete (0), and a lock while its reserve lasts (1), but no other put (2)."""
+    """Rank a write by how soon a full store refuses it (`kvstore.node.admission.quota`).
+
+    A delete (0) is always accepted. A small put with a lease (1) counts as a lock, and is accepted until the reserve
+    for locks is used up. Any other put (2) is refused first.
+    """
     if isinstance(op, Delete):
         return 0
     return 1 if isinstance(op, PutLeased) and len(op.value) <= limits.LOCK_VALUE_BYTES_MAX else 2

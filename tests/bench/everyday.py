@@ -184,7 +184,7 @@ def _compared(ours: list[float], theirs: list[float]) -> list[str]:
 
 
 def _table(results: Results, side: int, version: str) -> str:
-    """A table of this release beside one other system. `version` names it, and `side` is the index of its samples."""
+    """A table that compares this release with the system named `version`, whose samples are at index `side`."""
     header = ["keys x value", "client", "operation", "kvstore, ms", version, "ratio"]
     header += ["kvstore, CPU ms", version, "ratio"]
 
