@@ -195,6 +195,7 @@ _SLOW: Final = (
 
 _SERVER_MUTANTS: Final = "tests/e2e/harness/test_server_mutants.py"
 _SIMULATOR: Final = "tests/sim/harness"
+_SIMULATED_ODDS: Final = "tests/sim/harness/test_odds.py"
 _ADMINISTRATION: Final = "tests/sim/raft/test_administration.py"
 _DEAD_LINKS: Final = "tests/sim/raft/test_dead_links.py"
 _CLIENT_FAULTS: Final = "tests/sim/client/test_client_faults.py"
@@ -256,7 +257,8 @@ def _long_stages(commit: str) -> list[Stage]:
         _long_tests("property", "tests/property", processes=2, marks=""),
         _long_tests("sim", "tests/sim", *other_sim, processes=2),
         _long_tests("simulated-clients", *_SIMULATED_CLIENTS, f"--ignore={_CLIENT_FAULTS}", processes=2),
-        _long_tests("simulator", _SIMULATOR, processes=2),
+        _long_tests("simulator", _SIMULATOR, f"--ignore={_SIMULATED_ODDS}", processes=2),
+        _long_tests("simulated-odds", _SIMULATED_ODDS, processes=2),
         _long_tests("administration", _ADMINISTRATION, processes=2),
         _long_tests("dead-links", _DEAD_LINKS, processes=2),
         _long_tests("integration", "tests/integration", "jepsen-like/regressions", "tests/e2e", *other_e2e),
