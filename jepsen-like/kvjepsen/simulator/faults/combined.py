@@ -47,7 +47,9 @@ def _downtime(rng: random.Random, plan: Schedule) -> list[PlannedFault]:
 
     if rng.random() < 0.4:
         at_s = _draw_start_s(rng)
-        return [PlannedFault(at_s, round(at_s + rng.uniform(2.5, 4.0), 4), Blackout.name, plan.nodes)]
+        # Keys are still created after a short blackout. Only a long one exceeds the 4.1 s by which they may be late.
+        duration_s = rng.uniform(2.5, 4.0) if rng.random() < 0.6 else rng.uniform(6.0, 8.0)
+        return [PlannedFault(at_s, round(at_s + duration_s, 4), Blackout.name, plan.nodes)]
     return [Outage.draw_one(rng, plan)] if Outage.fits(plan) and rng.random() < 0.5 else []
 
 
