@@ -6,7 +6,7 @@ from contextlib import suppress
 from heapq import nlargest
 from typing import Any, Final, NamedTuple
 
-from kvstore.client._calls.base import JSON, JSON_BODY, Calls, bounds, query
+from kvstore.client._calls.base import JSON, JSON_BODY, Calls, Send, bounds, query
 from kvstore.client._calls.paging import flattened
 from kvstore.client.arguments import Duration, LevelName, refuse_empty_bounds
 from kvstore.client.data import Data, as_bytes, maybe_bytes
@@ -198,23 +198,24 @@ class KeyspaceCalls(Calls):
     def _read_pages(
         self, path: str, parameters: _Parameters, timeout_s: Duration | None
     ) -> AsyncIterator[dict[str, Any]]:
-        async def fetch(previous: dict[str, Any] | None) -> dict[str, Any]:
+        async def fetch(previous: dict[str, Any] | None, send: Send) -> dict[str, Any]:
             cursor = None if previous is None else previous["cursor"]
             request = Request("GET", path, query([*parameters, ("cursor", cursor)]), JSON, body=None, write=False)
-            return decode_json((await self._request_page(request, timeout_s)).body, read=True)
+            return decode_json((await _request_page(send, request)).body, read=True)
 
         return self._paged(fetch, lambda page: page.get("cursor") is None, timeout_s)
 
-    async def _request_page(self, request: Request, timeout_s: Duration | None) -> Reply:
-        """Requests one page, and repeats the request while it is refused with Compacted.
 
-        Once a large key has changed, only the node that sent its first part has the rest. The same holds for strings
-        whose history has ended. A load balancer may choose another node for each request.
-        """
-        for _ in range(_PAGE_ATTEMPTS_MAX - 1):
-            with suppress(Compacted):
-                return await self._send(request, timeout_s)
-        return await self._send(request, timeout_s)
+async def _request_page(send: Send, request: Request) -> Reply:
+    """Requests one page, and repeats the request while it is refused with Compacted.
+
+    Once a large key has changed, only the node that sent its first part has the rest. The same holds for strings
+    whose history has ended. A load balancer may choose another node for each request.
+    """
+    for _ in range(_PAGE_ATTEMPTS_MAX - 1):
+        with suppress(Compacted):
+            return await send(request)
+    return await send(request)
 
 
 def _range(

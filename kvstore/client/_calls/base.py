@@ -13,6 +13,7 @@ from kvstore import limits
 from kvstore.balancing import Balancer
 from kvstore.client import _lazy, config
 from kvstore.client._calls.levels import HasDefaultLevel
+from kvstore.client._http.interface import node_name
 from kvstore.client._http.lineage import LastRestore
 from kvstore.client._http.stamps import StampedTransport
 from kvstore.client._retry.calls import Naming, automatic_naming
@@ -31,6 +32,8 @@ from kvstore.util.tasks import Tasks
 
 JSON: Final = {"Accept": "application/json"}
 JSON_BODY: Final = {**JSON, "Content-Type": "application/json"}
+
+type Send = Callable[[Request], Awaitable[Reply]]
 
 _ENDPOINTS: Final = "KV_ENDPOINTS"
 _BUSY_SHARE: Final = 0.1  # of the timeout; a caller that reads a page for longer gets a new attempt at the next
@@ -229,28 +232,38 @@ class Calls(HasDefaultLevel):
 
     async def _paged[Page](
         self,
-        fetch: Callable[[Page | None], Awaitable[Page]],
+        fetch: Callable[[Page | None, Send], Awaitable[Page]],
         is_last: Callable[[Page], bool],
         timeout_s: Duration | None,
     ) -> AsyncIterator[Page]:
-        """The pages of a read. `fetch` gets the page before the one that it requests, or None for the first.
+        """The pages of a read. `fetch` gets the previous page, or None, and the function that sends its request.
 
         The next page is fetched while the caller reads this one. That begins with the second, because many callers
         stop within the first.
+
+        Only the node that sent a page may have the rest. The caller's own requests open further connections, which a
+        load balancer may lead to other nodes. So each page prefers the node of the last one.
         """
+        node = ""
+
+        async def send(request: Request) -> Reply:
+            nonlocal node
+            reply = await self._send(request._replace(prefer=node), timeout_s)
+            node = node_name(reply.headers)
+            return reply
 
         async def attempt(previous: Page) -> Page | Exception:
             try:
-                return await fetch(previous)
+                return await fetch(previous, send)
             except Exception as error:  # returned, since the caller may never ask for this page
                 return error
 
-        page = await fetch(None)
+        page = await fetch(None, send)
         yield page
         if is_last(page):
             return
 
-        page = await fetch(page)
+        page = await fetch(page, send)
         while not is_last(page):
             ahead = self._read_aheads.start(attempt(page))
             try:
@@ -267,7 +280,7 @@ class Calls(HasDefaultLevel):
                 if not was_busy:
                     raise following
                 following = None  # the error is outdated, or the caller has caused it by blocking the event loop
-            page = await fetch(page) if following is None else following
+            page = await fetch(page, send) if following is None else following
         yield page
 
     def _timeout(self, timeout_s: Duration | None) -> float:

@@ -46,6 +46,8 @@ class Request(NamedTuple):
     """It was sent by the `hedge` of another request."""
     avoid: frozenset[str] = frozenset()
     """The names of nodes that must not get it. A probe shows the node of a connection, so this needs `probe_s`."""
+    prefer: str = ""
+    """The name of a node. If an idle connection leads to it, the request takes that one."""
 
     # Each attempt sets these four. `for_attempt` relies on their being last.
     movable: bool = False

@@ -481,7 +481,7 @@ class HttpTransport:
         self, endpoint: str, request: Request, deadline: float, dial_s: float, *, stream: bool = False
     ) -> Connection:
         """A pooled connection that is still open, or a new one, whose dial may take `dial_s`. Raises NotSent."""
-        if (connection := self._idle_connection(endpoint)) is not None:
+        if (connection := self._idle_connection(endpoint, request.prefer)) is not None:
             return connection
         now = asyncio.get_running_loop().time
         if request.urgent:
@@ -508,14 +508,19 @@ class HttpTransport:
         finally:
             queue.end_turn()
 
-    def _idle_connection(self, endpoint: str) -> Connection | None:
-        """Takes the newest usable connection from the pool, if any. Also prepares the dialer and the TLS context."""
+    def _idle_connection(self, endpoint: str, prefer: str) -> Connection | None:
+        """Takes the newest usable connection from the pool, if any. Those to the node `prefer` come first.
+
+        Also prepares the dialer and the TLS context.
+        """
         if endpoint not in self._dialers:
             self._dialers[endpoint] = Dialer(endpoint)
         if self._dialers[endpoint].tls:
             self._refresh_context()
 
         idle = self._idle.get(endpoint)
+        if prefer and idle:
+            idle.sort(key=lambda connection: node_name(connection.headers) == prefer)
         while idle:
             connection = idle.pop()
             if connection.reusable and connection.loop.time() - connection.idle_since < limits.CLIENT_KEEP_ALIVE_S_MAX:

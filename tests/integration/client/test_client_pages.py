@@ -77,12 +77,14 @@ class Requests:
         self.failing: set[int] = set()
         self.stalling: set[int] = set()
         self.now = 0.0
+        self.preferred: list[str] = []
         self._send = client._send
         client._send = self.send
         client._pacing = client._pacing._replace(now=lambda: self.now)
 
     async def send(self, request, timeout_s):
         self.count += 1
+        self.preferred.append(request.prefer)
         if self.count in self.failing:
             raise NoQuorum("no majority", read=True)
         if self.count in self.stalling:
@@ -101,6 +103,11 @@ async def requests(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> Requ
 @pytest.mark.parametrize(("limit", "counts"), [(None, [1, 3, 4, 4]), (3, [1, 3, 3]), (2, [1, 2]), (1, [1])])
 async def test_next_page_is_requested_in_advance_from_the_second_on(client, requests, limit, counts) -> None:
     assert [requests.count async for _ in client.pages(limit=limit)] == counts
+
+
+async def test_each_page_prefers_the_node_of_the_last_one(client, requests) -> None:
+    assert len([page async for page in client.pages()]) == 4
+    assert requests.preferred == ["", "n1", "n1", "n1"]
 
 
 async def test_error_of_the_next_page_is_raised_after_this_one(client, requests) -> None:

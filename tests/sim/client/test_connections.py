@@ -94,6 +94,21 @@ async def test_idle_connection_that_receives_data_is_closed(data):
         assert (await pool.exchange()).status == 200
 
 
+@pytest.mark.parametrize(("prefer", "taken"), [("n1", 0), ("n2", 1), ("n3", 1), ("", 1)])
+@on_virtual_time
+async def test_request_takes_the_idle_connection_to_its_preferred_node_or_else_the_newest(prefer, taken):
+    async with Pool() as pool:
+        requests = [await pool.send(), await pool.send()]
+        for socket, node in zip(pool.sockets, ("n1", "n2"), strict=True):
+            await socket.deliver(response(b"ok", f"KV-Node: {node};process=a"))
+        await asyncio.gather(*requests)
+
+        request = await pool.send(prefer=prefer)
+        await pool.sockets[taken].deliver(response(b"ok"))
+
+        assert (await request).body == b"ok"
+
+
 @on_virtual_time
 async def test_connection_is_reused_until_it_has_been_idle_for_too_long():
     async with Pool() as pool:
