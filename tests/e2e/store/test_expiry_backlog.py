@@ -29,20 +29,24 @@ START_S_MAX = 300.0  # a node replays its log first
 def create_backlog(cluster):
     """Write KEYS keys with one deadline, and return that in seconds since the epoch."""
 
-    def for_each_key(redis, command, *arguments):
+    def write_keys(redis, due_s):
         for first in range(0, KEYS, KEYS_PER_TRANSACTION):
             transaction = redis.pipeline()
             for number in range(first, first + KEYS_PER_TRANSACTION):
-                transaction.execute_command(command, f"due/{number}", *arguments)
+                transaction.set(f"due/{number}", "v", pxat=int(due_s * 1000))
             transaction.execute()
 
     with Redis.from_url(f"redis://{cluster.topology.node(cluster.wait_leader()).redis}") as redis:
-        # The first pass shows how far ahead the deadline must be on this machine.
+        # The first pass shows how far ahead the deadline must be on this machine. One that ends too late is repeated.
         began_s = time.time()
-        for_each_key(redis, "SET", "v")
-        due_s = time.time() + 1.5 * (time.time() - began_s) + 3
-        for_each_key(redis, "PEXPIREAT", int(due_s * 1000))
-    return due_s
+        write_keys(redis, began_s + 3_600)
+        while True:
+            took_s = time.time() - began_s
+            began_s = time.time()
+            due_s = began_s + 1.5 * took_s + 3
+            write_keys(redis, due_s)
+            if time.time() < due_s - 1:
+                return due_s
 
 
 def sleep_until(wall_s):
