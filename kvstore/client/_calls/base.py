@@ -236,7 +236,9 @@ class Calls(HasDefaultLevel):
         is_last: Callable[[Page], bool],
         timeout_s: Duration | None,
     ) -> AsyncIterator[Page]:
-        """The pages of a read. `fetch` gets the previous page, or None, and the function that sends its request.
+        """The pages of a read.
+
+        `fetch(previous, send)` requests one page through `send`, and parses it. `previous` is None for the first page.
 
         The next page is fetched while the caller reads this one. That begins with the second, because many callers
         stop within the first.

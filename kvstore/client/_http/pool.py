@@ -509,9 +509,9 @@ class HttpTransport:
             queue.end_turn()
 
     def _idle_connection(self, endpoint: str, prefer: str) -> Connection | None:
-        """Takes the newest usable connection from the pool, if any. Those to the node `prefer` come first.
+        """Takes a usable idle connection from the pool, if any. Also prepares the dialer and the TLS context.
 
-        Also prepares the dialer and the TLS context.
+        It takes the newest connection to the node named `prefer`. If there is none, it takes the newest of all.
         """
         if endpoint not in self._dialers:
             self._dialers[endpoint] = Dialer(endpoint)
