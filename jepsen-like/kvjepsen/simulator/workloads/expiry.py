@@ -19,7 +19,7 @@ it reads about 7 s. Names with `served` are readings of that clock.
 
 import asyncio
 import random
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -28,6 +28,7 @@ from unittest import mock
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks.early_expiry import early_expiry_from_s
 from kvjepsen.simulator.checks.history import Violation
+from kvjepsen.simulator.faults.processes import Blackout
 from kvjepsen.simulator.faults.upgrades import Hold
 from kvjepsen.simulator.faults.wall_clocks import WRONG_CLOCKS
 from kvjepsen.simulator.planning.plan import Schedule
@@ -56,6 +57,7 @@ _TTLS_MS: Final = {
     "hint": (300, 700, 3_000),
 }
 _FURTHER_KINDS: Final = ("hint",) * 4 + ("own lease",) * 2  # a hint is put at level ONE
+_BEFORE_BLACKOUT_S: Final = 0.3
 _RECEIPT_POLLS_MAX: Final = 100
 _PROBE_INTERVAL_S: Final = 0.1
 _PROBE_GAP_S_MAX: Final = 0.19  # a longer gap between two probes does not count as serving time
@@ -139,7 +141,7 @@ class ExpiryWorkload(SimWorkload):
 
     async def _monitor(self) -> None:
         """Create keys and leases, and monitor them until all have expired. Raises Violation."""
-        creators = asyncio.gather(*map(self._create_and_check, range(_EXPIRING_ITEM_COUNT + len(_FURTHER_KINDS))))
+        creators = asyncio.gather(*(self._create_and_check(*item) for item in self._plan_items()))
         last_term = 0
         last_probe_s = 0.0
 
@@ -183,15 +185,24 @@ class ExpiryWorkload(SimWorkload):
                 if allowed_s > _PROBE_INTERVAL_S:
                     Excuse.STALLED_MESSAGE.use(case=item.name)
 
-    async def _create_and_check(self, number: int) -> None:
-        """Create one key or lease, possibly renew it, and check that it does not expire early."""
-        rng = random.Random(f"{self._seed} expiry {number}")
-        kind = rng.choice(_KINDS) if number < _EXPIRING_ITEM_COUNT else _FURTHER_KINDS[number - _EXPIRING_ITEM_COUNT]
-        ttl_ms = rng.choice(_TTLS_MS[kind])
-        key = b"__db1__:expiring/%d" % number
-        time = self._cluster.time
+    def _plan_items(self) -> Iterator[tuple[random.Random, str, bytes, int, float]]:
+        """The arguments of `_create_and_check` for each key and lease."""
+        for number, fixed_kind in enumerate((None,) * _EXPIRING_ITEM_COUNT + _FURTHER_KINDS):
+            rng = random.Random(f"{self._seed} expiry {number}")
+            kind = fixed_kind or rng.choice(_KINDS)
+            yield rng, kind, b"__db1__:expiring/%d" % number, rng.choice(_TTLS_MS[kind]), rng.uniform(0.5, 6.0)
 
-        await asyncio.sleep(rng.uniform(0.5, 6.0))
+        # An uncounted downtime shows only in a key that had most of its time left, and few of the above do.
+        for number, fault in enumerate(self._schedule.faults):
+            if fault.kind == Blackout.name and fault.lasts_s > _DOWNTIME_ERROR_S_MAX + _LATENESS_ALLOWED_S:
+                rng = random.Random(f"{self._seed} expiry in blackout {number}")
+                key = b"__db1__:expiring/blackout/%d" % number
+                yield rng, "string", key, max(_TTLS_MS["string"]), fault.at_s - _BEFORE_BLACKOUT_S
+
+    async def _create_and_check(self, rng: random.Random, kind: str, key: bytes, ttl_ms: int, delay_s: float) -> None:
+        """Create one key or lease, possibly renew it, and check that it does not expire early."""
+        time = self._cluster.time
+        await asyncio.sleep(delay_s)
         sent_s = time.now
         endpoint = rng.choice(self._cluster.endpoints)
         created = await try_request(self._cluster, endpoint, lambda node: _create(node, kind, key, ttl_ms))
