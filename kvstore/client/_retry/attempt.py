@@ -154,7 +154,7 @@ class Attempt:
         if self._can_move and hedge.running:
             return None  # the previous copy is still under way
 
-        request = hedge.request._replace(is_copy=True)
+        request = hedge.request._replace(is_copy=True, prefer="")  # the preferred node may be the overdue one
         endpoints = self._endpoints
         if not self._can_move:
             return self._exchange_copy(request, hedge)

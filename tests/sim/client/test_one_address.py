@@ -8,6 +8,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.client import traced
+from kvstore.client.transport import Request
 from kvstore.errors import (
     DeadlineExceeded,
     EventNotPending,
@@ -208,6 +209,28 @@ async def test_connection_to_a_node_that_cannot_serve_is_not_reused():
         network.nodes["a"].error = NoQuorum("cut off", read=True)
         await kv.get("k")
         assert kv.retries == 1
+
+
+@on_virtual_time
+async def test_copy_of_a_page_does_not_return_to_its_preferred_node():
+    network = Network()
+    cut_off, healthy, _ = network.nodes.values()
+    healthy.work_s = 0.002  # so that its connection is the newest in the pool
+    network.turns = itertools.chain([cut_off, cut_off], itertools.repeat(healthy))
+
+    async with client("balancer") as kv:
+        await asyncio.gather(*(kv.get("k") for _ in range(3)))
+
+        cut_off.work_s = 100
+        page = asyncio.create_task(kv._send(Request("GET", "/page", "", {}, None, write=False, prefer="a"), None))
+        await asyncio.sleep(0.01)
+
+        # The node still serves reads at level one, so its other connection stays in the pool.
+        cut_off.work_s = 0.001
+        await asyncio.gather(*(kv.get("k", level="one") for _ in range(2)))
+        await page
+
+    assert [sum(b"/page" in head for head in node.requests) for node in (cut_off, healthy)] == [1, 1]
 
 
 @pytest.mark.parametrize("endpoints", ["balancer", "a,b,c"])
