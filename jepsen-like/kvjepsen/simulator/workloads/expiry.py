@@ -193,10 +193,10 @@ class ExpiryWorkload(SimWorkload):
             yield rng, kind, b"__db1__:expiring/%d" % number, rng.choice(_TTLS_MS[kind]), rng.uniform(0.5, 6.0)
 
         # An uncounted downtime shows only in a key that had most of its time left, and few of the above do.
-        for number, fault in enumerate(self._schedule.faults):
+        for fault in self._schedule.faults:
             if fault.kind == Blackout.name and fault.lasts_s > _DOWNTIME_ERROR_S_MAX + _LATENESS_ALLOWED_S:
-                rng = random.Random(f"{self._seed} expiry in blackout {number}")
-                key = b"__db1__:expiring/blackout/%d" % number
+                rng = random.Random(f"{self._seed} expiry in blackout {fault.at_s}")
+                key = b"__db1__:expiring/blackout/%.4f" % fault.at_s
                 yield rng, "string", key, max(_TTLS_MS["string"]), fault.at_s - _BEFORE_BLACKOUT_S
 
     async def _create_and_check(self, rng: random.Random, kind: str, key: bytes, ttl_ms: int, delay_s: float) -> None:
