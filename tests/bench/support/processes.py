@@ -143,11 +143,12 @@ class Servers:
 
         deadline = time.monotonic() + _STOP_S_MAX
         for process in started:
-            try:
+            with suppress(subprocess.TimeoutExpired):
                 process.wait(max(0.0, deadline - time.monotonic()))
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
+            # The whole group, because strace leaves a stopped child behind if it is ended while it starts.
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
         self._processes = [None] * len(self._commands)
 
     def log_tail(self) -> str:
