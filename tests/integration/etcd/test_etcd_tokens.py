@@ -236,8 +236,11 @@ async def test_login_at_a_lagging_node_waits_for_auth_to_be_enabled(node):
 async def test_quiet_stream_ends_with_the_fixed_lifetime_of_its_token(node, kind, monkeypatch):
     monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 0.01)
     monkeypatch.setattr(limits, "ETCD_WATCH_PROGRESS_S", 3_600)
-    stream = await getattr(node, kind)([("token", node.token("app", ttl_s=LIFETIME_S))])
-    node.clock.s += LIFETIME_S
+    # A watch sleeps until its token is due, so that must be soon. Real time must not expire the token before it opens.
+    monkeypatch.setattr(node.clock, "wall_ms", lambda: int(node.clock.s * 1000))
+
+    stream = await getattr(node, kind)([("token", node.token("app", ttl_s=1))])
+    node.clock.s += 2
     await assert_ends_for_a_new_login(stream)
 
 
