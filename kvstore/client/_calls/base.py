@@ -236,7 +236,7 @@ class Calls(HasDefaultLevel):
         is_last: Callable[[Page], bool],
         timeout_s: Duration | None,
     ) -> AsyncIterator[Page]:
-        """The pages of a read.
+        """Yields the pages of a read that may need several requests, such as a scan or a dump.
 
         `fetch(previous, send)` requests one page through `send`, and parses it. `previous` is None for the first page.
 

@@ -186,7 +186,7 @@ class ExpiryWorkload(SimWorkload):
                     Excuse.STALLED_MESSAGE.use(case=item.name)
 
     def _plan_items(self) -> Iterator[tuple[random.Random, str, bytes, int, float]]:
-        """The arguments of `_create_and_check` for each key and lease."""
+        """Choose the keys and leases of this run. Yields (rng, kind, key, TTL, delay before creation) for each."""
         for number, fixed_kind in enumerate((None,) * _EXPIRING_ITEM_COUNT + _FURTHER_KINDS):
             rng = random.Random(f"{self._seed} expiry {number}")
             kind = fixed_kind or rng.choice(_KINDS)
