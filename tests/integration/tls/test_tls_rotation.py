@@ -261,7 +261,7 @@ async def test_client_reports_every_tls_refusal_as_not_sent(tmp_path: Path) -> N
             "rejected this side's certificate": Tls(str(pki.ca), *map(str, foreign_pki.client())),
         }
         for words, tls in cases.items():
-            async with AsyncClient([endpoint], tls=tls, timeout_s=0.3) as client:
+            async with AsyncClient([endpoint], tls=tls) as client:
                 with pytest.raises(CannotConnect, match=words):
                     await client.put(b"k", b"v")
 
@@ -269,7 +269,7 @@ async def test_client_reports_every_tls_refusal_as_not_sent(tmp_path: Path) -> N
     files.install(issued.cert, issued.key)
     async with (
         https_server(reloader_for(files)) as (endpoint, _),
-        AsyncClient([endpoint], tls=pki.tls("alice"), timeout_s=0.5) as client,
+        AsyncClient([endpoint], tls=pki.tls("alice")) as client,
     ):
         with pytest.raises(CannotConnect, match="for another name"):
             await client.put(b"k", b"v")
