@@ -44,6 +44,7 @@ from tests.support.table_store import TableStore
 FOLDERS = ["a/", "b/", "c/"]
 KEYS = [folder + name for folder in FOLDERS for name in "1234"]
 COUNTER = "counter"
+UNUSED_REVISION = 1_000_000  # no run gets this far
 
 KINDS = [
     *("put", "delete", "get", "delete_range", "delete_all_types", "batch", "txn", "increment", "publish"),
@@ -101,8 +102,10 @@ class Operations:
 
     def _revision(self, key, *, may_be_null=True):
         """Mostly the current revision of `key`. Otherwise a wrong one, or none at all."""
-        current = self._model.strings[key].revision if key in self._model.strings else 1
-        return self._rng.choice([current] * 5 + [current + 1] * 2 + [NULL] * may_be_null)
+        current = self._model.strings[key].revision if key in self._model.strings else UNUSED_REVISION
+        # The next revision might be right, because an earlier item of the same batch can get it.
+        wrong = current - 1 if current > 1 else UNUSED_REVISION
+        return self._rng.choice([current] * 5 + [wrong] * 2 + [NULL] * may_be_null)
 
     def _ttl_s(self):
         return self._sometimes(0.3, HOUR_S, 2 * HOUR_S)
