@@ -305,7 +305,7 @@ FAULTS = {
 def three_hosts_to_upgrade():
     operators = Operators()
     try:
-        operators.install(size=3, upgrades=True, has_history=False, down=())
+        operators.install(size=3, upgrades=True, down=())
         yield operators
     finally:
         operators.teardown()
