@@ -90,6 +90,8 @@ class Case:
     def _has_written_the_value(self):
         if self.operation in (*END_THE_OLD_VALUE, "eviction"):
             return False
+        if self.operation in ("delete", "txn: delete") and self.earlier == "stream":
+            return False  # they are refused while the name holds no string
         if self.operation in (*DELETE_UNCONDITIONALLY, "FLUSHDB", "FLUSHALL"):
             return True
         if self.operation == "EXPIRE K 0":  # it deletes a key of any type, if there is one

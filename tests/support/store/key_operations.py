@@ -86,11 +86,17 @@ def compare_and(method, change):
     return send
 
 
-def delete_range(path):
+def delete_range(path, query=""):
     async def send(target):
-        return (await target.json("DELETE", f"{path}?prefix={quote(target.prefix)}"))["deleted"]
+        return (await target.json("DELETE", f"{path}?prefix={quote(target.prefix)}{query}"))["deleted"]
 
     return send
+
+
+async def refused_range_delete(target):
+    await target.redis("HSET T f 1")
+    reply = await target.http("DELETE", f"/v1/kv?prefix={quote(target.prefix)}")
+    assert reply.status == 409
 
 
 def transaction(comparison, **step):
@@ -218,7 +224,7 @@ DELETE_UNCONDITIONALLY = {
         """EVAL "return redis.call('del', KEYS[1])" 1 K""",
     ),
     "delete": http("DELETE"),
-    "delete of a range": delete_range("/v1/kv"),
+    "delete of a range": delete_range("/v1/kv", "&strings_only=true"),
     "delete of all types": delete_range("/v1/keys"),
     "txn: delete": transaction(comparison=None, op="delete", key="K"),
     "etcd: delete": etcd("deleterange"),
@@ -269,6 +275,7 @@ ON_ONE_KEY = {
     "compare and set the same": compare_and("PUT", lambda value: value),
     "compare and delete": compare_and("DELETE", lambda _: ""),
     "delete that fails": http("DELETE", headers={"If-Match": '"999999"'}),
+    "delete of a range that fails": refused_range_delete,
     "txn: put": transaction(comparison=None, op="put", key="K", value="6"),
     "txn: put with a time to live": transaction(comparison=None, op="put", key="K", value="6", ttl_seconds=600),
     "txn: if present, put another": transaction(_EXISTS, op="put", key="T", value="6"),
