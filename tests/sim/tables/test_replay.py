@@ -30,8 +30,9 @@ from tests.support.table_store import KEYS, METHODS, TableStore, name_of, route_
 ENTRIES = 40  # the puts that make the log long
 ENTRY_S = 0.01  # the time to replay one entry
 
-# What differs between two runs: addresses of objects, times, and the position in the log.
-VARYING = re.compile(r"0x\w+|\d{6,}|\d+\.\d+|(left_ms=|_index=|'index': )\d+")
+# What differs between two runs: addresses of objects, times, the position in the log, and whether the new leader is
+# ready yet.
+VARYING = re.compile(r"0x\w+|\d{6,}|\d+\.\d+|(left_ms=|_index=|'index': )\d+|ready=\w+, not_ready=(None|'[^']*')")
 
 # These describe the process as it is, or read no replicated state. Monitoring needs them during a replay.
 ABOUT_THE_NODE = re.compile(r"GET /(v1/(cluster|odds|reports.*|metrics/recent)|(?!v1/).*)$")
