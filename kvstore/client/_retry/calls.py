@@ -61,6 +61,7 @@ class Call(ABC):
     waits_s = 0.0  # how long a healthy node may take because the caller has asked for it
     persistent = False  # whether it outlasts an outage: rule 7 does not apply, and the pauses grow longer
     timeout_per_endpoint = False  # whether the timeout starts anew at each endpoint of the first round
+    is_nested = False  # whether it is part of a call in progress, and so does not reopen a closed client
     earlier_failures = 0  # attempts that failed before the call, and count toward its pauses
 
     @abstractmethod
@@ -90,7 +91,9 @@ class SingleRequest(Call):
 
 
 class NestedRequest(SingleRequest):
-    """A request on behalf of a call in progress. Unlike a new call, it does not reopen a closed client."""
+    """A request on behalf of a call in progress."""
+
+    is_nested = True
 
 
 class LongPoll(Call):

@@ -40,7 +40,7 @@ CALLS = {
     "lease": lambda kv: kv.lease().begin(),  # to end it afterwards would use the client again
     "put": lambda kv: kv.put("k", "v"),
     "get": lambda kv: kv.get("k"),
-    "batch": lambda kv: kv.batch([Put("k", "v"), Get("k")]),
+    "batch": lambda kv: kv.batch([Put("k", "v"), Get("k"), Get("k")]),
     "increment": lambda kv: kv.increment("n"),
     "watch": lambda kv: drain(kv.watch("k")),
     "mirror": lambda kv: hold(kv.mirror("k")),
@@ -48,7 +48,12 @@ CALLS = {
     "long-poll": lambda kv: kv.events("s", wait_s=WAIT_S),
     "backup": lambda kv: kv.backup(io.BytesIO()),
 }
-DEFAULT_RUN = [("campaign", "cancel", "anonymous"), ("campaign", "close", "anonymous"), ("put", "close", "anonymous")]
+DEFAULT_RUN = [
+    ("campaign", "cancel", "anonymous"),
+    ("campaign", "close", "anonymous"),
+    ("put", "close", "anonymous"),
+    ("batch", "close", "anonymous"),
+]
 CASES = [
     pytest.param(*case, marks=[] if case in DEFAULT_RUN else [pytest.mark.long])
     for case in itertools.product(CALLS, ("cancel", "close"), ("anonymous", "password"))
@@ -78,7 +83,8 @@ async def run_steps(count):
 
 
 @pytest.mark.parametrize(("name", "ending", "credentials"), CASES)
-def test_nothing_is_left_after_an_ending_at_any_step(name, ending, credentials):
+def test_nothing_is_left_after_an_ending_at_any_step(name, ending, credentials, monkeypatch):
+    monkeypatch.setattr("kvstore.limits.BATCH_VALUES_BYTES_MAX", 1)  # so a batch repeats its second read alone
     login = ROOT if credentials == "password" else {}
 
     async def queue_length(hosts):
@@ -121,3 +127,18 @@ def test_nothing_is_left_after_an_ending_at_any_step(name, ending, credentials):
         cluster.run_for(3)
 
         assert cluster.run(end_at_each_step(hosts)) > 3
+
+
+def test_closed_client_keeps_its_connection_once_a_batch_uses_it_again():
+    async def sockets_after_batch(hosts):
+        async with hosts.client(["n1"]) as kv:
+            await kv.close()
+            await CALLS["batch"](kv)
+            return hosts.open_client_sockets()
+
+    with closing(SimCluster(["n1"], seed=1)) as cluster:
+        hosts = HttpHosts(cluster)
+        cluster.start_all()
+        cluster.run_for(3)
+
+        assert cluster.run(sockets_after_batch(hosts)) == 1
