@@ -222,10 +222,10 @@ class Calls(HasDefaultLevel):
             self._explain_default_level(error, error.level)
             raise
 
-    async def _send(self, request: Request, timeout_s: Duration | None) -> Reply:
+    async def _send(self, request: Request, timeout_s: Duration | None, is_nested: bool = False) -> Reply:
         self._reopen_if_forked()
         try:
-            return await self._failover.send(request, self._timeout(timeout_s))
+            return await self._failover.send(request, self._timeout(timeout_s), is_nested=is_nested)
         except BadRequest as error:
             self._explain_default_level(error, error.level)
             raise
@@ -247,11 +247,13 @@ class Calls(HasDefaultLevel):
         load balancer may lead to other nodes. So each page prefers the node of the last one.
         """
         node = ""
+        has_begun = False
 
         async def send(request: Request) -> Reply:
-            nonlocal node
-            reply = await self._send(request._replace(prefer=node), timeout_s)
+            nonlocal node, has_begun
+            reply = await self._send(request._replace(prefer=node), timeout_s, is_nested=has_begun)
             node = node_name(reply.headers)
+            has_begun = True
             return reply
 
         async def attempt(previous: Page) -> Page | Exception:

@@ -41,6 +41,9 @@ class Credentials(Protocol):
     def discard(self, token: str | None) -> bool:
         """Stops using a token that a node has rejected. Returns whether a new one can be requested."""
 
+    async def close(self) -> None:
+        """Cancels the logins in progress."""
+
 
 class TokenRejected(Exception):
     """The request had no effect, and may succeed after a new login."""

@@ -82,14 +82,14 @@ class Requests:
         client._send = self.send
         client._pacing = client._pacing._replace(now=lambda: self.now)
 
-    async def send(self, request, timeout_s):
+    async def send(self, request, timeout_s, **options):
         self.count += 1
         self.preferred.append(request.prefer)
         if self.count in self.failing:
             raise NoQuorum("no majority", read=True)
         if self.count in self.stalling:
             await asyncio.Event().wait()
-        return await self._send(request, timeout_s)
+        return await self._send(request, timeout_s, **options)
 
 
 @pytest.fixture

@@ -89,7 +89,7 @@ async def test_dump_behind_a_load_balancer_finds_its_node_or_names_the_cause(
     jobs = ELEMENTS * 50
     async with serving(store) as other:
         send_to_first = client._send
-        monkeypatch.setattr(client, "_send", lambda *arguments: next(turns)(*arguments))
+        monkeypatch.setattr(client, "_send", lambda *arguments, **options: next(turns)(*arguments, **options))
 
         turns = itertools.cycle([send_to_first, other._send, other._send])
         assert await dump_while_the_key_changes() == jobs

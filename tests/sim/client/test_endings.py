@@ -41,6 +41,7 @@ CALLS = {
     "put": lambda kv: kv.put("k", "v"),
     "get": lambda kv: kv.get("k"),
     "batch": lambda kv: kv.batch([Put("k", "v"), Get("k"), Get("k")]),
+    "scan": lambda kv: drain(kv.scan("pages/")),
     "increment": lambda kv: kv.increment("n"),
     "watch": lambda kv: drain(kv.watch("k")),
     "mirror": lambda kv: hold(kv.mirror("k")),
@@ -53,10 +54,12 @@ DEFAULT_RUN = [
     ("campaign", "close", "anonymous"),
     ("put", "close", "anonymous"),
     ("batch", "close", "anonymous"),
+    ("batch", "close-then-cancel", "password"),
+    ("scan", "close", "anonymous"),
 ]
 CASES = [
     pytest.param(*case, marks=[] if case in DEFAULT_RUN else [pytest.mark.long])
-    for case in itertools.product(CALLS, ("cancel", "close"), ("anonymous", "password"))
+    for case in itertools.product(CALLS, ("cancel", "close", "close-then-cancel"), ("anonymous", "password"))
 ]
 
 
@@ -85,17 +88,19 @@ async def run_steps(count):
 @pytest.mark.parametrize(("name", "ending", "credentials"), CASES)
 def test_nothing_is_left_after_an_ending_at_any_step(name, ending, credentials, monkeypatch):
     monkeypatch.setattr("kvstore.limits.BATCH_VALUES_BYTES_MAX", 1)  # so a batch repeats its second read alone
+    monkeypatch.setattr("kvstore.limits.RANGE_LIMIT_DEFAULT", 1)
     login = ROOT if credentials == "password" else {}
 
     async def queue_length(hosts):
         async with hosts.client(["n1"], **login) as other:
-            return len((await other.range("taken/")).records)
+            return len((await other.range("taken/", limit=10)).records)
 
     async def end_at_each_step(hosts):
         async with hosts.client(["n1"], **login) as holder:
             if login:
                 await enable_auth(holder)
             await holder.lock("taken", ttl=3600).acquire()
+            await holder.batch([Put(f"pages/{number}", "v") for number in range(4)])
 
         for step in itertools.count(1):
             kv = hosts.client(["n1"], **login)
@@ -106,6 +111,8 @@ def test_nothing_is_left_after_an_ending_at_any_step(name, ending, credentials, 
             if ending == "cancel":
                 call.cancel()
             await kv.close()
+            if ending == "close-then-cancel":
+                call.cancel()
 
             if ending == "cancel":
                 assert hosts.open_client_sockets() == 0, step
@@ -129,11 +136,21 @@ def test_nothing_is_left_after_an_ending_at_any_step(name, ending, credentials, 
         assert cluster.run(end_at_each_step(hosts)) > 3
 
 
-def test_closed_client_keeps_its_connection_once_a_batch_uses_it_again():
-    async def sockets_after_batch(hosts):
+@pytest.mark.parametrize(
+    ("later_call", "keeps"),
+    [(CALLS["batch"], True), (CALLS["scan"], True), (CALLS["get"], True), (lambda kv: kv.batch([]), False)],
+    ids=["batch", "scan", "get", "empty batch"],
+)
+def test_closed_client_keeps_its_connection_only_after_a_new_request(later_call, keeps):
+    async def sockets_after_call(hosts):
         async with hosts.client(["n1"]) as kv:
+            await kv.get("k")
+            earlier_call = asyncio.create_task(kv.get("k"))
+            await asyncio.sleep(0)
             await kv.close()
-            await CALLS["batch"](kv)
+
+            await later_call(kv)
+            await earlier_call
             return hosts.open_client_sockets()
 
     with closing(SimCluster(["n1"], seed=1)) as cluster:
@@ -141,4 +158,4 @@ def test_closed_client_keeps_its_connection_once_a_batch_uses_it_again():
         cluster.start_all()
         cluster.run_for(3)
 
-        assert cluster.run(sockets_after_batch(hosts)) == 1
+        assert bool(cluster.run(sockets_after_call(hosts))) == keeps

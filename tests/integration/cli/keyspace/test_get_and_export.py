@@ -217,8 +217,8 @@ def after_each_page(monkeypatch: pytest.MonkeyPatch, path: str, action: Callable
     """Makes pages hold two keys, and calls `action` after each response from `path`."""
     send = AsyncClient._send
 
-    async def send_and_act(self, request, timeout_s):
-        reply = await send(self, request, timeout_s)
+    async def send_and_act(self, request, timeout_s, **options):
+        reply = await send(self, request, timeout_s, **options)
         if request.path == path:
             action()
         return reply
@@ -290,8 +290,8 @@ async def test_list_of_keys_that_is_cut_off_is_not_json(kv, monkeypatch) -> None
 
 @pytest.mark.parametrize("command", ["export", "get '' --prefix", "get '' --prefix --all-types -o json"])
 async def test_all_pages_are_read_while_the_reader_of_the_pipe_waits(store, monkeypatch, command) -> None:
-    async def send_and_count(self, request, timeout_s):
-        reply = await send(self, request, timeout_s)
+    async def send_and_count(self, request, timeout_s, **options):
+        reply = await send(self, request, timeout_s, **options)
         if b"last value" in reply.body:
             has_read_all.set()
         return reply
@@ -320,8 +320,8 @@ async def test_all_pages_are_read_while_the_reader_of_the_pipe_waits(store, monk
 
 
 async def test_keys_only_transfers_values_only_for_their_sizes_in_a_table(kv, monkeypatch) -> None:
-    async def send_and_keep(self, request, timeout_s):
-        reply = await send(self, request, timeout_s)
+    async def send_and_keep(self, request, timeout_s, **options):
+        reply = await send(self, request, timeout_s, **options)
         bodies.append(reply.body)
         return reply
 
