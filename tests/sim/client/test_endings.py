@@ -4,6 +4,7 @@ import asyncio
 import io
 import itertools
 from contextlib import closing
+from unittest.mock import patch
 
 import pytest
 
@@ -40,7 +41,7 @@ CALLS = {
     "lease": lambda kv: kv.lease().begin(),  # to end it afterwards would use the client again
     "put": lambda kv: kv.put("k", "v"),
     "get": lambda kv: kv.get("k"),
-    "batch": lambda kv: kv.batch([Put("k", "v"), Get("k"), Get("k")]),
+    "batch": lambda kv: kv.batch([Put("k", "v"), Get("k"), Get("k"), Put("k", "w")]),
     "scan": lambda kv: drain(kv.scan("pages/")),
     "increment": lambda kv: kv.increment("n"),
     "watch": lambda kv: drain(kv.watch("k")),
@@ -112,6 +113,7 @@ def test_nothing_is_left_after_an_ending_at_any_step(name, ending, credentials, 
                 call.cancel()
             await kv.close()
             if ending == "close-then-cancel":
+                await asyncio.sleep(0.001)  # the call may begin a login or a session meanwhile
                 call.cancel()
 
             if ending == "cancel":
@@ -159,3 +161,24 @@ def test_closed_client_keeps_its_connection_only_after_a_new_request(later_call,
         cluster.run_for(3)
 
         assert bool(cluster.run(sockets_after_call(hosts))) == keeps
+
+
+def test_batch_that_outlasts_its_client_keeps_one_connection():
+    async def connections_of_batch(hosts):
+        async with hosts.client(["n1"]) as kv:
+            await kv.put("k", "v")
+            batch = asyncio.create_task(kv.batch(5 * [Put("k", "v"), Get("k")]))
+            await asyncio.sleep(0)
+            await kv.close()
+
+            with patch.object(hosts, "connect", wraps=hosts.connect) as connect:
+                *_, last_read = await batch
+            assert last_read.value == b"v"
+            return connect.call_count
+
+    with closing(SimCluster(["n1"], seed=1)) as cluster:
+        hosts = HttpHosts(cluster)
+        cluster.start_all()
+        cluster.run_for(3)
+
+        assert cluster.run(connections_of_batch(hosts)) == 1
