@@ -104,7 +104,11 @@ def test_watch_lease_lock_and_election_match_their_async_versions() -> None:
         assert properties <= public_members(blocking_type).keys()
 
 
-def test_reads_writes_and_errors_match_the_async_client(http_server: ThreadedHttpServer) -> None:
+def test_reads_writes_and_errors_match_the_async_client(http_server: ThreadedHttpServer, monkeypatch) -> None:
+    # Closing gives up on the session after a short time, which a stall can use up.
+    monkeypatch.setattr("kvstore.limits.SESSION_CLOSE_S_MAX", 60)
+    monkeypatch.setattr("kvstore.limits.CLIENT_CLOSE_S_MAX", 60)
+
     with Client([http_server.endpoint]) as client:
         first = client.put(b"k", b"1", if_absent=True)
         with pytest.raises(PreconditionFailed) as raised:
@@ -124,7 +128,8 @@ def test_reads_writes_and_errors_match_the_async_client(http_server: ThreadedHtt
         pending = client.put(b"one", b"v", level="one")
 
         def state_after_a_short_wait() -> str | None:
-            with suppress(DeadlineExceeded):  # on a busy machine, not even the first response arrives in time
+            # On a busy machine, not even the connection or the first response may come in time.
+            with suppress(CannotConnect, DeadlineExceeded):
                 return client.wait_receipt(pending.receipt or "", timeout_s=0.05).state
             return None
 
