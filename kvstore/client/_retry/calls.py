@@ -91,7 +91,7 @@ class SingleRequest(Call):
 
 
 class NestedRequest(SingleRequest):
-    """A request on behalf of a call in progress."""
+    """A further request of a call that has begun, such as the next page of a scan. It reopens no closed client."""
 
     is_nested = True
 
