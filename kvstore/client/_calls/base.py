@@ -245,6 +245,9 @@ class Calls(HasDefaultLevel):
 
         Only the node that sent a page may have the rest. The caller's own requests open further connections, which a
         load balancer may lead to other nodes. So each page prefers the node of the last one.
+
+        If the client is closed meanwhile, each further page has a connection of its own. A connection that was kept
+        between pages would leak if the caller stopped reading.
         """
         node = ""
         has_begun = False

@@ -51,19 +51,22 @@ class SingleFlight:
 
     def join(self, key: Hashable, attempt: Attempt, send: Callable[[Attempt], Coroutine[Any, Any, None]]) -> Flight:
         """The request in progress for `key`. If there is none, `send(attempt)` is started."""
-        if key not in self._flights:
-            task = self._tasks.start(send(attempt), awaited=True)
-            task.add_done_callback(lambda _: self._on_done(key))
-            self._flights[key] = Flight(task, attempt.deadline)
-        return self._flights[key]
+        flights = self._flights  # `cancel` replaces the dictionary
 
-    def _on_done(self, key: Hashable) -> None:
-        task = self._flights.pop(key).task
-        if not task.cancelled():
-            task.exception()  # asyncio would log an error for which no call has waited
+        def on_done(task: asyncio.Task[None]) -> None:
+            del flights[key]
+            if not task.cancelled():
+                task.exception()  # asyncio would log an error for which no call has waited
+
+        if key not in flights:
+            task = self._tasks.start(send(attempt), awaited=True)
+            task.add_done_callback(on_done)
+            flights[key] = Flight(task, attempt.deadline)
+        return flights[key]
 
     async def cancel(self) -> None:
-        """Cancels the requests in progress in this event loop."""
+        """Cancels the requests in progress in this event loop. A call that begins meanwhile gets a new one."""
+        self._flights = {}
         loop = asyncio.get_running_loop()
         tasks = [task for task in self._tasks if task.get_loop() is loop]
         for task in tasks:

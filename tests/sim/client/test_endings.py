@@ -64,6 +64,15 @@ CASES = [
 ]
 
 
+def run_in_cluster(scenario, seed=1):
+    """The result of `scenario(hosts)` in a simulated cluster of one node."""
+    with closing(SimCluster(["n1"], seed=seed)) as cluster:
+        hosts = HttpHosts(cluster)
+        cluster.start_all()
+        cluster.run_for(3)
+        return cluster.run(scenario(hosts))
+
+
 async def run_steps(count):
     """Waits until the loop has scheduled `count` callbacks. Returns False if it runs out of them."""
     loop = asyncio.get_running_loop()
@@ -130,12 +139,7 @@ def test_nothing_is_left_after_an_ending_at_any_step(name, ending, credentials, 
                 break
         return step
 
-    with closing(SimCluster(["n1"], seed=name)) as cluster:
-        hosts = HttpHosts(cluster)
-        cluster.start_all()
-        cluster.run_for(3)
-
-        assert cluster.run(end_at_each_step(hosts)) > 3
+    assert run_in_cluster(end_at_each_step, seed=name) > 3
 
 
 @pytest.mark.parametrize(
@@ -155,12 +159,7 @@ def test_closed_client_keeps_its_connection_only_after_a_new_request(later_call,
             await earlier_call
             return hosts.open_client_sockets()
 
-    with closing(SimCluster(["n1"], seed=1)) as cluster:
-        hosts = HttpHosts(cluster)
-        cluster.start_all()
-        cluster.run_for(3)
-
-        assert bool(cluster.run(sockets_after_call(hosts))) == keeps
+    assert bool(run_in_cluster(sockets_after_call)) == keeps
 
 
 def test_batch_that_outlasts_its_client_keeps_one_connection():
@@ -176,9 +175,27 @@ def test_batch_that_outlasts_its_client_keeps_one_connection():
             assert last_read.value == b"v"
             return connect.call_count
 
-    with closing(SimCluster(["n1"], seed=1)) as cluster:
-        hosts = HttpHosts(cluster)
-        cluster.start_all()
-        cluster.run_for(3)
+    assert run_in_cluster(connections_of_batch) == 1
 
-        assert cluster.run(connections_of_batch(hosts)) == 1
+
+@pytest.mark.parametrize("login", [{}, ROOT], ids=["anonymous", "password"])
+@pytest.mark.parametrize("steps", range(10))
+def test_new_call_succeeds_while_a_closed_client_cleans_up(steps, login):
+    async def reuse(hosts):
+        if login:
+            async with hosts.client(["n1"], **login) as administrator:
+                await enable_auth(administrator)
+
+        async with hosts.client(["n1"], **login) as kv:
+            batch = asyncio.create_task(CALLS["batch"](kv))
+            await kv.close()
+            await asyncio.sleep(0.0001)  # the batch begins a login or a session
+            batch.cancel()
+            for _ in range(steps):
+                await asyncio.sleep(0)
+
+            await kv.put("new", "v")
+            assert batch.cancelled()
+            return (await kv.get("new")).value, kv.retries
+
+    assert run_in_cluster(reuse) == (b"v", 0)
