@@ -1,6 +1,7 @@
 """The client fetches, renews and replaces its tokens automatically (the rules of kvstore/client/_retry/login.py)."""
 
 import asyncio
+import gc
 import json
 
 import pytest
@@ -142,6 +143,20 @@ async def test_token_is_kept_until_it_expires_when_renewal_fails(node, failure, 
 
     assert error is CannotConnect or raised.value.outcome == "not_applied"
     assert node.paths.count(KEY) == 3
+
+
+async def test_failed_renewal_in_the_background_logs_no_error(node, caplog):
+    client = node.client()
+    await put(client)
+
+    node.clock_s = 80
+    node.login = problem(NoLeader("electing"))
+    await put(client)
+    await client.close()
+    gc.collect()  # asyncio reports an unread exception when it collects the task
+
+    assert node.paths.count(LOGIN) == 2
+    assert "never retrieved" not in caplog.text
 
 
 async def test_no_token_is_used_until_auth_is_enabled(node):
