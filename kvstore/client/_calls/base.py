@@ -154,9 +154,9 @@ class Calls(HasDefaultLevel):
 
     def _open(self) -> None:
         """Creates what belongs to one process: connections and the session. Nothing connects before it is used."""
-        self._login = self._new_login()
-        self._transport = self._new_transport(self._login)
-        self._failover = Failover(self._new_choice(), self._transport, self._login, self._pacing)
+        login = self._new_login()
+        self._transport = self._new_transport(login)
+        self._failover = Failover(self._new_choice(), self._transport, login, self._pacing)
         self._read_aheads = Tasks("client read-ahead")
         self._pid = os.getpid()
 
@@ -189,12 +189,7 @@ class Calls(HasDefaultLevel):
         """Closes the session, if that can be done quickly, and every connection."""
         self._reopen_if_forked()
         self._read_aheads.cancel()
-        try:
-            await self._failover.close_session()
-            if self._login is not None:
-                await self._login.close()
-        finally:
-            await self._transport.close()
+        await self._failover.close()
 
     async def _write(
         self, request: Request, level: str, idempotency_key: str | None, timeout_s: Duration | None, key: bytes = b""

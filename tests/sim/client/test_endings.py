@@ -6,6 +6,7 @@ import itertools
 from contextlib import closing
 from unittest.mock import patch
 
+import anyio
 import pytest
 
 from kvstore.client import Get, Put
@@ -71,6 +72,17 @@ def run_in_cluster(scenario, seed=1):
         cluster.start_all()
         cluster.run_for(3)
         return cluster.run(scenario(hosts))
+
+
+async def enable_auth_for(login, hosts):
+    if login:
+        async with hosts.client(["n1"], **login) as administrator:
+            await enable_auth(administrator)
+
+
+async def skip_iterations(count):
+    for _ in range(count):
+        await asyncio.sleep(0)
 
 
 async def run_steps(count):
@@ -182,20 +194,65 @@ def test_batch_that_outlasts_its_client_keeps_one_connection():
 @pytest.mark.parametrize("steps", range(10))
 def test_new_call_succeeds_while_a_closed_client_cleans_up(steps, login):
     async def reuse(hosts):
-        if login:
-            async with hosts.client(["n1"], **login) as administrator:
-                await enable_auth(administrator)
+        await enable_auth_for(login, hosts)
 
         async with hosts.client(["n1"], **login) as kv:
             batch = asyncio.create_task(CALLS["batch"](kv))
             await kv.close()
             await asyncio.sleep(0.0001)  # the batch begins a login or a session
             batch.cancel()
-            for _ in range(steps):
-                await asyncio.sleep(0)
+            await skip_iterations(steps)
 
             await kv.put("new", "v")
             assert batch.cancelled()
             return (await kv.get("new")).value, kv.retries
 
     assert run_in_cluster(reuse) == (b"v", 0)
+
+
+@pytest.mark.parametrize("login", [{}, ROOT], ids=["anonymous", "password"])
+@pytest.mark.parametrize("is_cancelled", [True, False], ids=["cancelled", "finished"])
+@pytest.mark.parametrize("steps", range(5))  # any later, and `close` has ended
+def test_call_that_begins_during_close_leaves_no_socket(steps, is_cancelled, login):
+    async def sockets_after_call(hosts):
+        await enable_auth_for(login, hosts)
+        kv = hosts.client(["n1"], **login)
+        earlier_call = asyncio.create_task(kv.put("a", "v"))
+        await asyncio.sleep(0.0001)  # it begins a login or a session, which `close` must cancel
+
+        close = asyncio.create_task(kv.close())
+        await skip_iterations(steps)
+        later_call = asyncio.create_task(kv.put("b", "v"))
+        if is_cancelled:
+            await skip_iterations(1)
+            later_call.cancel()
+
+        await asyncio.gather(earlier_call, close, later_call, return_exceptions=True)
+        await asyncio.sleep(WAIT_S)
+        return hosts.open_client_sockets()
+
+    assert run_in_cluster(sockets_after_call) == 0
+
+
+@pytest.mark.parametrize("login", [{}, ROOT], ids=["anonymous", "password"])
+@pytest.mark.parametrize("delay_s", [0.0001, 0.001, 0.002, 0.004])
+def test_call_that_anyio_cancels_after_close_leaves_no_socket(delay_s, login):
+    async def sockets_after_call(hosts):
+        await enable_auth_for(login, hosts)
+        kv = hosts.client(["n1"], **login)
+        scope = anyio.CancelScope()
+
+        async def call_in_scope():
+            with scope:
+                await CALLS["batch"](kv)
+
+        call = asyncio.create_task(call_in_scope())
+        await kv.close()
+        await asyncio.sleep(delay_s)
+        scope.cancel()
+
+        await call
+        await asyncio.sleep(WAIT_S)
+        return hosts.open_client_sockets()
+
+    assert run_in_cluster(sockets_after_call) == 0
