@@ -24,7 +24,7 @@ from types import TracebackType
 from typing import Final, Protocol, Self
 
 from kvstore import limits
-from kvstore.client._retry.cleanups import Cleanups
+from kvstore.client._calls.cleanups import Cleanups
 from kvstore.client._retry.spans import UNTRACED
 from kvstore.client.arguments import Duration, optional_seconds
 from kvstore.client.results import KeptAlive

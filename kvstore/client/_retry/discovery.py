@@ -230,10 +230,12 @@ class DiscoveringTransport:
         self._cancel_timer()
         refreshes = self._refreshes
         self._refreshes = Tasks("client discovery")
-        # Tasks of another loop, such as a closed one, cannot be awaited here.
-        if all(task.get_loop() is asyncio.get_running_loop() for task in refreshes):
-            await refreshes.stop()
-        await self._transport.close()
+        try:
+            # Tasks of another loop, such as a closed one, cannot be awaited here.
+            if all(task.get_loop() is asyncio.get_running_loop() for task in refreshes):
+                await refreshes.stop()
+        finally:
+            await self._transport.close()
 
     async def refresh(self) -> None:
         """Reads the member list, and replaces or restores endpoints."""

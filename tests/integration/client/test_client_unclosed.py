@@ -63,6 +63,43 @@ def test_closed_and_unused_clients_do_not_warn(http_server: ThreadedHttpServer) 
     assert (done.returncode, done.stdout, done.stderr) == (0, "b'v'\n", "")
 
 
+ABANDON_CALL = """
+import anyio, socket
+from kvfleet.client import AgentClient
+
+silent = socket.create_server(("127.0.0.1", 0))
+silent.setblocking(False)
+client = {kind}(f"http://127.0.0.1:{{silent.getsockname()[1]}}", timeout_s=60)
+connections = []
+
+async def wait_for_request():
+    loop = asyncio.get_running_loop()
+    connection, _ = await loop.sock_accept(silent)
+    connections.append(connection)
+    await loop.sock_recv(connection, 1)
+
+async def main():
+    call = asyncio.create_task(client.{method}("k"))
+    await wait_for_request()
+    with anyio.CancelScope() as scope:
+        if {cancels_close}:
+            scope.cancel()
+        await client.close()
+    await wait_for_request()  # the call goes on, with a new connection
+    call.cancel()  # and ends in the loop's last iteration
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize(
+    ("kind", "method", "cancels_close"), [("AsyncClient", "get", False), ("AgentClient", "service", True)]
+)
+def test_closed_client_does_not_warn_of_an_abandoned_call(http_server, kind, method, cancels_close):
+    done = run_program(http_server, ABANDON_CALL.format(kind=kind, method=method, cancels_close=cancels_close))
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 @pytest.mark.parametrize("options", long_after(1, ["", "batching=True"]))
 def test_use_from_a_second_event_loop_gives_a_clear_error(http_server: ThreadedHttpServer, options: str) -> None:
     done = run_program(http_server, f"client = AsyncClient({options})\n" + "asyncio.run(client.put('k', 'v'))\n" * 2)
