@@ -209,6 +209,27 @@ async def test_members_are_read_at_growing_intervals_from_the_first_success_unti
 
 
 @on_virtual_time
+async def test_cancelled_close_still_stops_a_refresh_and_closes_the_connections(monkeypatch):
+    monkeypatch.setattr(limits, "DISCOVERY_S_MIN", 2)
+    node = AsyncMock()
+    node.send.return_value = Reply(200, {}, b"")
+    refresh = asyncio.get_running_loop().create_future()
+    transport = DiscoveringTransport(node, Members((A,)), None, now)
+    transport.refresh = lambda: asyncio.wait_for(refresh, timeout=None)
+
+    await transport.send(A, Request("GET", "/", "", {}, None, write=False), total_s=1, idle_s=1)
+    await asyncio.sleep(3)
+    close = asyncio.create_task(transport.close())
+    await asyncio.sleep(0)
+    close.cancel()
+    await asyncio.wait([close])
+
+    assert close.cancelled()
+    assert refresh.cancelled()
+    node.close.assert_awaited_once()
+
+
+@on_virtual_time
 async def test_only_the_first_failure_of_an_outage_waits_for_the_member_list():
     node = AsyncMock()
     waits_s = []
